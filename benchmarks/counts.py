@@ -32,7 +32,7 @@ from benchmarks.common.prepared_topic import PreparedConsumer, prepared
 from benchmarks.harness.stats import median
 from streamfw import App, Batch, subscriber
 from streamfw.memory.broker import MemoryBroker
-from streamfw.message import Headers, Outgoing, _endings, new_message_id
+from streamfw.message import Headers, Outgoing, _id_suffixes, new_message_id
 from streamfw_rabbit import RabbitQueue
 from streamfw_rabbit.publish import confirm_channel
 
@@ -199,7 +199,7 @@ def requests_to_read(count: int, **options: Any) -> tuple[int, int]:
 
 
 async def _publish(count: int, counted: AbstractContextManager[object]) -> None:
-    _endings.clear()  # message ids are drawn for 256 at once
+    _id_suffixes.clear()  # message ids are drawn for 256 at once
     async with App(brokers={"default": MemoryBroker()}).running() as app:
         with counted:
             for _ in itertools.repeat(None, count):
@@ -222,10 +222,10 @@ async def _publish_to_rabbit(count: int, counted: AbstractContextManager[object]
         for body in bodies:
             await app.publish("orders", body)
 
-    _endings.clear()
+    _id_suffixes.clear()
     async with App(brokers={"default": PreparedRabbit(0, b"")}).running() as app:
         # What looks for late answers four times a second would fall into some runs, and into others not.
-        with patch.object(confirm_channel, "_LOOK", 60.0), counted:
+        with patch.object(confirm_channel, "_EXPIRY_CHECK_SECONDS", 60.0), counted:
             await spread(publish, [BODY] * count)
 
 

@@ -22,7 +22,7 @@ import typer
 
 from streamfw import App, Limit, Message, Shared, every, subscriber
 from streamfw.broker import Broker, Exemption, Order, Subscription
-from streamfw.cli.calls import REFUSED, providers
+from streamfw.cli.calls import REFUSED, feature_providers
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
@@ -33,7 +33,7 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.memory.broker import MemoryBroker
-from streamfw.observe.differences import USUAL, differences
+from streamfw.observe.differences import USUAL_BEHAVIOUR, differences
 from streamfw.observe.promises import PROMISES, exceptions_of, exemptions_for, title_of
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
@@ -354,7 +354,7 @@ def providers_on(url: str, store: str | None) -> dict[str, str]:
         except ExceptionGroup:
             found[name] = REFUSED
     built = App(brokers=brokers, store=store).build()
-    calls = providers(built.brokers["default"], built.publish_paths["default"].waiting is not None)
+    calls = feature_providers(built.brokers["default"], built.publish_paths["default"].waiting is not None)
     return found | {f"`{name.replace(', ', '`, `')}`": who for name, who in calls.items()}
 
 
@@ -454,7 +454,7 @@ def places_by_behaviour(subject: str) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     orders: dict[str, Order | None] = {"": None, ", ordered": "key"}
     for kind, broker in KINDS.items():
-        said = {USUAL[subject], None}
+        said = {USUAL_BEHAVIOUR[subject], None}
         for ending, order in orders.items():
             words = differences(broker, Subscription("orders", ordered_by=order)).get(subject)
             if words is not None and words not in said:
@@ -465,7 +465,7 @@ def places_by_behaviour(subject: str) -> dict[str, list[str]]:
 
 def process_rows() -> list[list[str]]:
     """How many processes of a group can work on each broker."""
-    places = places_by_behaviour("processes") | {USUAL["processes"]: ["the others"]}
+    places = places_by_behaviour("processes") | {USUAL_BEHAVIOUR["processes"]: ["the others"]}
     return [["; ".join(where), words] for words, where in places.items()]
 
 

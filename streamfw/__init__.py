@@ -101,7 +101,7 @@ __all__ = [
 ]
 
 # These modules are imported when a name is first used, because commands and brokers need only a few of them.
-_NAMES = {
+_NAMES_BY_MODULE = {
     "app": "App",
     "app.subscribing": "Subscribed",
     "errors": "PartialFailure PublishError StreamError",
@@ -123,12 +123,13 @@ _NAMES = {
     "brokerkit.own_tables.options": "QueueTable",
     "features.scheduling.decorators": "cron every",
 }
-_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
 _released.install()
 
 
-def _attribute(name: str) -> _typing.Any:
-    module = _MODULES.get(name)
+def _import_lazily(name: str) -> _typing.Any:
+    """Import a public name at its first use, and cache it here. A name of an earlier release is forwarded."""
+    module = _MODULE_BY_NAME.get(name)
     if module is None:
         return _released.moved(__name__, name, stacklevel=4)
     value = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
@@ -137,7 +138,7 @@ def _attribute(name: str) -> _typing.Any:
 
 
 if not _typing.TYPE_CHECKING:  # or type checkers would accept a misspelt import
-    __getattr__ = _attribute
+    __getattr__ = _import_lazily
 
 
 def __dir__() -> list[str]:

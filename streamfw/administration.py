@@ -1,4 +1,4 @@
-"""For programs that look after queues: the public names of `streamfw.contracts.administration`."""
+"""The public names of `streamfw.contracts.administration`, for programs that inspect and manage queues."""
 
 from streamfw.contracts.administration import (
     PORTION,

@@ -1,4 +1,4 @@
-"""Where a new broker begins: implement `Broker`, `Connection` and `Source`.
+"""The interfaces of a back end. To add a broker, implement `Broker`, `Connection` and `Source`.
 
 `streamfw.contracts.broker` states the contract of each method, and ``docs/project/writing-a-broker.md`` explains an
 example.

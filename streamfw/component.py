@@ -1,4 +1,4 @@
-"""Parts that live with an app: an outbox, a scheduler, a container of dependencies.
+"""Components: objects that start and stop with an app, such as an outbox, a scheduler, a container of dependencies.
 
     class Reminders(Component):
         async def run(self) -> None:
@@ -37,7 +37,7 @@ __all__ = ["Component", "ComponentUse", "RunningApp", "UsingSubscriber"]
 
 
 class RunningApp(Protocol):
-    """What a component sees of the app; see the methods of `App`."""
+    """The methods of `App` that a component may call. They are documented there."""
 
     def connection(self, broker: str = "default") -> Connection: ...
 
@@ -55,7 +55,7 @@ class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     - `store`: the broker in whose transaction its handler runs, if any.
     - `app`: the name of its app.
     - `middleware`: all its middleware, the outermost first.
-    - `marked`: True if the handler's effects happen once only when an inbox stores a mark in that transaction.
+    - `marked`: True if the handler's effects need an inbox's mark in that transaction to happen only once.
     """
 
     where: str
@@ -88,7 +88,8 @@ class Component:
     """How errors, health and metrics name it. By default the name of its class."""
     stopping: bool = False
     """Whether `run` should end. The app sets it when it drains."""
-    _is_listed_by_default: bool = True  # of the process that has this component; see `Settings.list_process`
+    # Whether a process with this component appears in `streamfw status`; see `Settings.list_process`.
+    _is_listed_by_default: bool = True
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """Return what is wrong, one sentence per mistake. Called at build, without I/O. `App.build` raises them."""
@@ -97,7 +98,7 @@ class Component:
     async def begin(self, app: RunningApp) -> None:
         """Open what the component needs. The brokers are connected, and no handler runs yet.
 
-        After a transient `BrokerError`, `close` and then `begin` are called again, after a pause.
+        After a transient `BrokerError`, `close` and then `begin` are called again, after a delay.
         """
 
     async def run(self) -> None:
@@ -120,20 +121,25 @@ class Component:
     # -- middleware
 
     def for_subscriber(self, subscriber: UsingSubscriber) -> Middleware | None:
-        """Return the middleware for one subscriber, if this component stands among its middleware. Return None to have
-        the component itself called. This method is called at build."""
+        """Return the middleware for one subscriber, if this component is among its middleware.
+
+        Return None to have the component itself called. This method is called at build.
+        """
         return None
 
     def for_publishes(self, broker: str) -> PublishMiddleware | None:
-        """Return the middleware for what is published to one broker, if this component stands among the publish
-        middleware. Return None to have the component itself called. This method is called at build."""
+        """Return the middleware for what is published to one broker, if this component is among the publish middleware.
+
+        Return None to have the component itself called. This method is called at build.
+        """
         return None
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
-        """Note the end of a message whose success this component did not see as middleware.
+        """Record the end of a message whose success this component did not see as middleware.
 
         The message became a dead letter or was dropped, a rule acknowledged it, or an inbox earlier in the middleware
-        acknowledged it as a duplicate. Only called for subscribers that have this component among their middleware."""
+        acknowledged it as a duplicate. Only called for subscribers that have this component among their middleware.
+        """
 
     # -- parameters of handlers
 
@@ -172,9 +178,9 @@ class Sender(Component, ABC):
 
     @abstractmethod
     async def due_messages(self) -> Collection[Hashable]:
-        """Return marks of messages that it should have sent by now; see `Source.due_messages`."""
+        """Return values that identify the messages that it should have sent by now; see `Source.due_messages`."""
 
 
 def fills_parameters(component: Component) -> bool:
-    """Return whether a component may fill parameters, so that others are not asked."""
+    """Return whether a component overrides `Component.claim`. Only such components are offered parameters."""
     return type(component).claim is not Component.claim

@@ -1,4 +1,7 @@
-"""The transaction that the current handler runs in."""
+"""The unit of work: the transaction that the current handler runs in, kept in context variables.
+
+A *step* is a function that waits for the end of that transaction. `after_commit` adds one.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.errors.endings import ends_app
 from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing
-from streamfw.util.contexts import apart
+from streamfw.util.contexts import await_in_context
 
 __all__ = [
     "CURRENT_STEPS",
@@ -46,7 +49,11 @@ def current_unit() -> UnitOfWork | None:
 
 
 class Steps:
-    """The steps that wait for the end of one transaction. `committed` is None until then."""
+    """The steps that wait for the end of one transaction.
+
+    - `committed`: whether the transaction was committed. None until it has ended.
+    - `waiting`: pairs of the function to call after a commit and the one to call after a rollback.
+    """
 
     __slots__ = ("committed", "waiting")
 
@@ -63,22 +70,24 @@ class Steps:
             if before_each is not None:
                 before_each()
             try:
-                await _take(step if self.committed else otherwise)
+                await _run_step(step if self.committed else otherwise)
             except BaseException as error:
                 if ends_app(error):
                     raise
-                end = "commit" if self.committed else "rollback"
-                logger.error("a step after the %s did not finish: %r", end, error, exc_info=error)
+                ending = "commit" if self.committed else "rollback"
+                logger.error("a step after the %s did not finish: %r", ending, error, exc_info=error)
 
 
 CURRENT_STEPS: Final[ContextVar[Steps | None]] = ContextVar("streamfw_steps")
 
 
-class _Left(NamedTuple):
+class _SuspendedTransaction(NamedTuple):
+    """The handler's transaction, if it has one, while `outside_transaction` hides it."""
+
     unit: UnitOfWork | None
 
 
-LEFT_TRANSACTION: Final[ContextVar[_Left]] = ContextVar("streamfw_left_transaction")
+LEFT_TRANSACTION: Final[ContextVar[_SuspendedTransaction]] = ContextVar("streamfw_left_transaction")
 """Set by `outside_transaction`, with the handler's transaction if there is one."""
 
 
@@ -92,7 +101,7 @@ def outside_transaction() -> Generator[None, None, None]:
 
     On SQLite, a handler's transaction holds the only write lock, so a write to the same file is refused.
     """
-    left_token = LEFT_TRANSACTION.set(_Left(surrounding_unit()))
+    suspended_token = LEFT_TRANSACTION.set(_SuspendedTransaction(surrounding_unit()))
     unit_token = CURRENT_UNIT.set(None)
     steps_token = CURRENT_STEPS.set(None)
     try:
@@ -100,12 +109,12 @@ def outside_transaction() -> Generator[None, None, None]:
     finally:
         CURRENT_STEPS.reset(steps_token)
         CURRENT_UNIT.reset(unit_token)
-        LEFT_TRANSACTION.reset(left_token)
+        LEFT_TRANSACTION.reset(suspended_token)
 
 
 def surrounding_unit() -> UnitOfWork | None:
     """Like `current_unit`, also inside `outside_transaction`."""
-    return CURRENT_UNIT.get(None) or LEFT_TRANSACTION.get(_Left(None)).unit
+    return CURRENT_UNIT.get(None) or LEFT_TRANSACTION.get(_SuspendedTransaction(None)).unit
 
 
 def context_after_commit() -> Context:
@@ -131,9 +140,9 @@ async def after_commit(step: Step, otherwise: Step | None = None) -> None:
         raise TypeError("after_commit takes functions, not their results: after_commit(lambda: notify(order))")
     if CURRENT_STEPS.get(None) is not None:
         context = context_after_commit()
-        step = partial(apart, _take, step, context)
+        step = partial(await_in_context, _run_step, step, context)
         if otherwise is not None:
-            otherwise = partial(apart, _take, otherwise, context)
+            otherwise = partial(await_in_context, _run_step, otherwise, context)
     await add_step(step, otherwise)
 
 
@@ -141,7 +150,7 @@ async def add_step(step: Step, otherwise: Step | None = None) -> None:
     """Like `after_commit`, for streamfw's own steps, which need no context variables."""
     steps = CURRENT_STEPS.get(None)
     if steps is None or steps.committed is not None:
-        return await _take(step if steps is None or steps.committed else otherwise)
+        return await _run_step(step if steps is None or steps.committed else otherwise)
     try:
         if (unit := CURRENT_UNIT.get(None)) is not None and unit.loan is not None:
             await unit.loan.join(for_step=True)
@@ -151,21 +160,22 @@ async def add_step(step: Step, otherwise: Step | None = None) -> None:
         steps.waiting.append((step, otherwise))
 
 
-async def _take(step: Step | None) -> None:
+async def _run_step(step: Step | None) -> None:
+    """Call a step, if there is one, and await its result if that is awaitable."""
     if step is not None and isawaitable(result := step()):
         await result
 
 
 async def refusals(unit: UnitOfWork, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-    """Join the handler's transaction. Return the answers to its messages if that is refused, and otherwise none."""
+    """Join the handler's transaction. If that is refused, return one error per message, and otherwise an empty list."""
     try:
         await unit.join()
     except BrokerRefused as error:
-        return [TransactionFailed(str(error), name=m.name, message_id=m.message_id) for m in messages]
+        return [TransactionFailed(str(error), name=message.name, message_id=message.message_id) for message in messages]
     return []
 
 
 def too_late(messages: Sequence[Outgoing]) -> list[PublishError | None]:
-    """Return the answers to messages that a task publishes after the transaction of its handler has ended."""
-    why = "the transaction of the handler that started this task is over: await the task before the handler returns"
-    return [Rejected(why, name=m.name, message_id=m.message_id) for m in messages]
+    """Return one error per message that a task publishes after the transaction of its handler has ended."""
+    reason = "the transaction of the handler that started this task is over: await the task before the handler returns"
+    return [Rejected(reason, name=message.name, message_id=message.message_id) for message in messages]

@@ -13,7 +13,7 @@ from streamfw.util.addresses import address_of_url
 
 from .connection import KafkaConnection, subscription_mistakes
 from .exemptions import differences, exemptions
-from .settings import Compression, Isolation, Partitioner, Sasl, Settings, parsed
+from .settings import Compression, Isolation, Partitioner, Sasl, Settings, parse_settings
 from .topic import topic_of
 
 
@@ -128,14 +128,14 @@ class KafkaBroker(Broker):
         partitioner: Partitioner | None = None,
         reply_topic: str | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        self._settings = parsed(url, **given)
-        largest = min(self._settings.max_body, self._settings.max_batch or self._settings.max_body)
-        self.capabilities = msgspec.structs.replace(KafkaBroker.capabilities, max_body=largest)
+        self._settings = parse_settings(url, **options)
+        max_body_bytes = min(self._settings.max_body, self._settings.max_batch or self._settings.max_body)
+        self.capabilities = msgspec.structs.replace(KafkaBroker.capabilities, max_body=max_body_bytes)
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """See `Broker.capabilities_of`. With a retry topic, long pauses are possible."""
+        """Return the broker's capabilities for one subscription. A retry topic adds retries with long delays."""
         if isinstance(subscription.source, Shared):
             return subscription.source.capabilities(self.capabilities)
         topic = topic_of(subscription)
@@ -146,28 +146,30 @@ class KafkaBroker(Broker):
         )
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
-        """See `Broker.exemptions_of`."""
+        """Return the promises that Kafka does not keep for this subscription."""
         return list(exemptions(subscription))
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
-        """See `Broker.differences_of`."""
+        """Return how Kafka differs from the usual broker for this subscription, as a phrase per subject."""
         return dict(differences(subscription))
 
     def reads_name(self, subscription: Subscription, name: str) -> bool:
-        """See `Broker.reads_name`. A subscription also reads its retry topic, and the topics that match its pattern."""
+        """Return whether the subscription reads the topic `name`: its own, its retry topic, or one that matches its
+        pattern.
+        """
         topic = topic_of(subscription)
         if name in (subscription.name, topic.retry_topic, f"{subscription.name}.{subscription.group}.retry"):
             return True
         return topic.pattern is not None and topic.route(name) is not None
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
-        """See `Broker.mistakes`."""
+        """Return what Kafka cannot do for this subscription, as sentences."""
         return subscription_mistakes(subscription)
 
     def address(self) -> str:
-        """See `Broker.address`."""
+        """Return the address of the cluster, made of its bootstrap servers."""
         return address_of_url(f"kafka://{','.join(self._settings.bootstrap)}")
 
     def new_connection(self) -> Connection:
-        """See `Broker.new_connection`."""
+        """Return a connection that has not contacted the cluster yet."""
         return KafkaConnection(self._settings)

@@ -1,4 +1,9 @@
-"""An open connection to a Kafka cluster."""
+"""An open connection to a Kafka cluster: publishes, opens a source per subscription, and serves administration.
+
+Most methods implement a contract of the core and delegate to `publish/`, `consume/` or `admin/`. A subscription whose
+source is `Shared` uses the shared reader instead of a consumer group, through the methods inherited from
+`SharedTopics`.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +30,22 @@ from streamfw.features.shared.options import Shared
 from streamfw.message import Message, Outgoing
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import KafkaDeadLetters
-from streamfw_kafka.admin.group_status import SOME_HIDDEN, GroupStatus, lag_detail, read_status, sees_all_groups
-from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group
-from streamfw_kafka.admin.mirrors import SUFFIX
-from streamfw_kafka.admin.queues import read_queues, read_waiting, with_hidden
+from streamfw_kafka.admin.group_status import (
+    HIDDEN_GROUPS_WARNING,
+    GroupStatus,
+    lag_detail,
+    read_status,
+    sees_all_groups,
+)
+from streamfw_kafka.admin.groups import MovedOffset, forget_group, seek_group, suggest_groups
+from streamfw_kafka.admin.mirrors import MIRROR_SUFFIX
+from streamfw_kafka.admin.queues import mark_hidden_queues, read_queues, read_waiting
 from streamfw_kafka.consume.broadcasts import BroadcastSource
 from streamfw_kafka.consume.joining import GroupJoiner
 from streamfw_kafka.consume.replies import ReplySource
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.stored_retries import read_retries
-from streamfw_kafka.consume.transactions import Transactions
+from streamfw_kafka.consume.transactions import TransactionalProducers
 from streamfw_kafka.discarding import GroupRemoval
 from streamfw_kafka.publish.publisher import KafkaPublisher
 
@@ -43,7 +54,7 @@ from .settings import Settings
 from .shared.topics import SharedTopics, shared_mistakes
 from .topic import topic_of
 
-CLOSE = 5.0  # seconds to finish publishing
+CLOSE_TIMEOUT_SECONDS = 5.0  # time for pending publishes to finish
 
 
 class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopics, Connection):
@@ -60,7 +71,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
     async def begin(self) -> None:
         """Check that a server can be reached. Raises `BrokerError`."""
         CONNECTING.require()
-        await self.cluster.names()
+        await self.cluster.topic_names()
 
     def check_open(self) -> None:
         """Raise `BrokerClosed` after `close`."""
@@ -68,7 +79,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
             raise BrokerClosed("the connection to Kafka was closed")
 
     async def open(self, subscription: Subscription) -> Source:
-        """See `Connection.open`."""
+        """Open the source of a subscription. Raises `BrokerRefused` if Kafka cannot serve the subscription."""
         self.check_open()
         if mistakes := list(subscription_mistakes(subscription)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
@@ -77,8 +88,8 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
             TRANSACTIONS.require()
         if isinstance(subscription.source, Shared):
             return await self.open_shared(subscription)
-        source = self._source_of(subscription)
-        self._sources = [one for one in self._sources if not one.closed]
+        source = self._create_source(subscription)
+        self._sources = [existing for existing in self._sources if not existing.closed]
         self._sources.append(source)
         try:
             await source.reopen()
@@ -88,11 +99,11 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         return source
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
-        """See `Broadcasts.open_broadcast`."""
+        """Open the source of a broadcast. `open` recognizes it by its name."""
         return await self.open(subscription)
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`."""
+        """Create the subscription's group without consuming; see `Connection.create_group`."""
         self.check_open()
         if mistakes := list(subscription_mistakes(subscription)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
@@ -101,35 +112,37 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
             return None
         return await GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish).create_group()
 
-    def _source_of(self, subscription: Subscription) -> KafkaSource | ReplySource:
+    def _create_source(self, subscription: Subscription) -> KafkaSource | ReplySource:
         if is_broadcast(subscription.name):
             return BroadcastSource(self.cluster, subscription.name)
-        if _is_inbox(subscription.name, subscription.group):
+        if _is_reply_subscription(subscription.name, subscription.group):
             return ReplySource(self.cluster)
-        transactions = self._transactions(subscription) if subscription.transactional else None
+        transactions = self._create_transactions(subscription) if subscription.transactional else None
         joiner = GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish, transactions)
         return KafkaSource(joiner)
 
-    def _transactions(self, subscription: Subscription) -> Transactions:
+    def _create_transactions(self, subscription: Subscription) -> TransactionalProducers:
         group = subscription.group
-        return Transactions(self, self.settings, self.cluster, group, topic_of(subscription).transactional_id or group)
+        return TransactionalProducers(
+            self, self.settings, self.cluster, group, topic_of(subscription).transactional_id or group
+        )
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `Connection.publish`."""
+        """Publish the messages, and return an error or None for each."""
         self.check_open()
         return await self.publisher.publish(messages)
 
     async def check(self) -> Health:
-        """See `Connection.check`."""
+        """Return whether a server answers a request for metadata."""
         self.check_open()
         try:
-            await self.cluster.names(fresh=True)
+            await self.cluster.topic_names(fresh=True)
         except BrokerError as error:
             return Health(False, str(error))
         return Health(True)
 
     def locked_out(self) -> str | None:
-        """See `Connection.locked_out`."""
+        """Return the current problem with the login, or None."""
         return self.cluster.nodes.connector.login_trouble
 
     # -- administration
@@ -141,19 +154,22 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         return await read_status(self.cluster, groups)
 
     async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
-        """See `Details.details`: the lag of each partition."""
-        groups = [one.group + SUFFIX if isinstance(one.source, Shared) else one.group for one in subscriptions]
+        """Return the lag of each partition, for the groups of `subscriptions` or else for all groups."""
+        groups = [
+            subscription.group + MIRROR_SUFFIX if isinstance(subscription.source, Shared) else subscription.group
+            for subscription in subscriptions
+        ]
         detail = lag_detail(await self.status(groups or None))
         if groups or await self.sees_all_groups():
             return [detail]
-        return [msgspec.structs.replace(detail, problems=[("Kafka's groups may be incomplete", SOME_HIDDEN)])]
+        return [msgspec.structs.replace(detail, problems=[("Kafka's groups may be incomplete", HIDDEN_GROUPS_WARNING)])]
 
     async def near_group(self, group: str) -> str:
         """Return ``; near it: 'shop'`` for an error message, or an empty string if no group has a similar name."""
         self.check_open()
-        return await near_group(self.cluster, group)
+        return await suggest_groups(self.cluster, group)
 
-    async def seek_group(self, group: str, topic: str, to: Position, *, new: bool = True) -> list[Moved]:
+    async def seek_group(self, group: str, topic: str, to: Position, *, new: bool = True) -> list[MovedOffset]:
         """Move the offsets of a stopped group in a topic, and return what was moved. (Use `App.seek` for a running
         one.) With `new`, the group is created if it does not exist.
 
@@ -164,10 +180,10 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         return await seek_group(self.cluster, group, topic, to, new)
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
-        """See `Administration.queues`: every topic with every group that has read it."""
+        """Return the status of every topic with every group that has read it."""
         self.check_open()
-        found = await with_hidden(self.cluster, await read_queues(self.cluster), subscriptions)
-        return await self.with_shared_groups(found, subscriptions)
+        statuses = await mark_hidden_queues(self.cluster, await read_queues(self.cluster), subscriptions)
+        return await self.with_shared_groups(statuses, subscriptions)
 
     async def sees_all_groups(self) -> bool:
         """Return whether `queues` is known to have every group. Raises a `BrokerError`."""
@@ -175,29 +191,32 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         return await sees_all_groups(self.cluster)
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
-        """See `Administration.peek`. Retries that wait in a member or in the retry topic come last. An empty group:
-        everything that the topic stores."""
+        """Return messages that wait for the group, without consuming them.
+
+        Retries that wait in a member or in the retry topic come last. If the group's name is empty, return everything
+        that the topic stores.
+        """
         self.check_open()
         if isinstance(subscription.source, Shared):
             return await self.peek_shared(subscription.source, subscription.group, limit)
-        found = list(await read_waiting(self.cluster, subscription.name, subscription.group, limit))
-        known = {one.message_id for one in found}
-        retries = await read_retries(self.cluster, subscription, limit - len(found), with_due=True)
-        return [*found, *(one for one in retries if one.message_id not in known)]
+        waiting = list(await read_waiting(self.cluster, subscription.name, subscription.group, limit))
+        waiting_ids = {message.message_id for message in waiting}
+        retries = await read_retries(self.cluster, subscription, limit - len(waiting), with_due=True)
+        return [*waiting, *(retry for retry in retries if retry.message_id not in waiting_ids)]
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
-        """See `Retrying.retries`."""
+        """Return the group's messages that wait for a retry."""
         self.check_open()
         if isinstance(subscription.source, Shared):
             return await self.shared_retries(subscription.source, subscription, limit)
         return await read_retries(self.cluster, subscription, limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`. Moves none, because only the owner of a partition can."""
+        """Return 0 and start no retry early, because only the owner of a partition can do that."""
         return 0
 
     def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
-        """See `Discarding.removal_refusal`."""
+        """Return why Kafka cannot remove messages of this subscription, or None if it can."""
         name = subscription.name
         if not subscription.group:
             return f"Kafka cannot {removal.step} without a group: topic {name!r} keeps its records; delete the topic"
@@ -206,21 +225,21 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         return None
 
     def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
-        """See `Discarding.remove`. Raises `Unsupported` while a consumer group has members."""
+        """Remove messages from a group, in portions. Raises `Unsupported` while a consumer group has members."""
         self.check_open()
         if isinstance(subscription.source, Shared):
             return self.remove_shared(subscription.source, subscription, removal)
         return GroupRemoval(self.cluster, subscription, removal).portions(self.publish)
 
     async def dead_letters(self, name: str) -> DeadLetters:
-        """See `Administration.dead_letters`."""
+        """Return the object that administers the dead letter topic `name`."""
         self.check_open()
         return KafkaDeadLetters(self.cluster, self.publish, name)
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`. Raises `BrokerRefused` while members of the group read the topic."""
         self.check_open()
-        return 0 if _is_inbox(name, group) else await self.withdraw_group(name, group)
+        return 0 if _is_reply_subscription(name, group) else await self.withdraw_group(name, group)
 
     async def forget_group(self, group: str) -> int:
         """Remove a group with all its offsets and retry topics' messages. Return how many messages it had not settled.
@@ -234,11 +253,12 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
             return
         self.closed = True
         await asyncio.gather(self.close_shared(), *(source.close() for source in self._sources))
-        await self.publisher.close(asyncio.get_running_loop().time() + CLOSE)
+        await self.publisher.close(asyncio.get_running_loop().time() + CLOSE_TIMEOUT_SECONDS)
         await self.cluster.close()
 
 
-def _is_inbox(name: str, group: str) -> bool:
+def _is_reply_subscription(name: str, group: str) -> bool:
+    """Return whether the subscription is the one by which an app receives the replies to its requests."""
     return name.startswith(REPLY_PREFIX) and group == "replies"  # other groups read such a topic as usual
 
 
@@ -250,7 +270,7 @@ def subscription_mistakes(subscription: Subscription) -> list[str]:
     topic = topic_of(subscription)
     if source is not None and source is not topic:
         return [f"{type(source).__name__} is not a source of KafkaBroker"]
-    found = topic.mistakes(subscription)
+    mistakes = topic.mistakes(subscription)
     if not subscription.group:
-        found.append("a consumer group has a name: group='' is none")
-    return found
+        mistakes.append("a consumer group has a name: group='' is none")
+    return mistakes

@@ -1,4 +1,8 @@
-"""The promises that Kafka does not keep, and its other differences from the usual broker."""
+"""The promises that Kafka does not keep, and its other differences from the usual broker.
+
+`KafkaBroker` reports both for each subscription. An `Exemption` names promises of `streamfw/contracts/promises.py`, and
+says what happens instead.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from streamfw.features.shared.options import Shared
 
 from .topic import Topic, topic_of
 
-_FIRST_CRASH: Final = Exemption(
+_FIRST_CRASH_NOT_COUNTED: Final = Exemption(
     ("crash counts",), "the first crash is not counted, because that would cost a write per message"
 )
 _COMMIT_FULL: Final = Exemption(
@@ -37,19 +41,19 @@ _WHOLE_HISTORY: Final = Exemption(
 
 
 def exemptions(subscription: Subscription) -> Iterator[Exemption]:
-    """Yield the exceptions of a subscription. The shared reader has none of those of a consumer group."""
+    """Yield the exemptions of a subscription. The shared reader has none of those of a consumer group."""
     source = subscription.source
     if isinstance(source, Shared):
         topic: object = source.log
     else:
         topic = topic_of(subscription)
-        yield from _of_consumer_group(subscription)
+        yield from _consumer_group_exemptions(subscription)
     if isinstance(topic, Topic) and topic.start == "earliest":
         yield _WHOLE_HISTORY
 
 
-def _of_consumer_group(subscription: Subscription) -> Iterator[Exemption]:
-    yield _FIRST_CRASH
+def _consumer_group_exemptions(subscription: Subscription) -> Iterator[Exemption]:
+    yield _FIRST_CRASH_NOT_COUNTED
     yield _COMMIT_FULL
     if subscription.transactional:
         yield _PARTITION_IN_SEQUENCE
@@ -59,7 +63,7 @@ def _of_consumer_group(subscription: Subscription) -> Iterator[Exemption]:
 
 
 def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+    """Yield how Kafka differs from the usual broker, as pairs of a subject and a phrase about it."""
     yield "setup", "topics must exist, also those for dead letters, unless create_topics is set"
     yield "names", "249 letters, digits, dots, underscores and hyphens"
     yield "accepted messages", "are deleted by the topic's retention, even if no group has handled them"

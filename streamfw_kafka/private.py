@@ -1,49 +1,51 @@
 """The private and undocumented names of aiokafka that this package uses. They are checked at the start.
 
-Where there are two spellings, the second is that of aiokafka 0.12.
+There is one `PrivateParts` for each feature, so that a missing name only stops the feature that needs it. Each maps a
+``module`` or ``module:Class`` to the names that it must have. Where there are two spellings (``a|b``), the second is
+that of aiokafka 0.12.
 """
 
 from aiokafka.protocol import api
 
 from streamfw.brokerkit.private import PrivateParts
 
-_WORKS = "0.14.0"
+_WORKING_VERSION = "0.14.0"
 
 if hasattr(api, "RequestStruct"):
-    _SENDING = {
+    _NAMES_FOR_SENDING = {
         "aiokafka.protocol.produce:ProduceRequest": "_topics",
     }
-    _ASKING = {
+    _NAMES_FOR_REQUESTS = {
         "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
     }
 else:  # aiokafka 0.12
-    _SENDING = {"aiokafka.conn:VersionInfo": "_versions"}
-    _ASKING = {"aiokafka:AIOKafkaClient": "_api_version"}
+    _NAMES_FOR_SENDING = {"aiokafka.conn:VersionInfo": "_versions"}
+    _NAMES_FOR_REQUESTS = {"aiokafka:AIOKafkaClient": "_api_version"}
 
 CONNECTING = PrivateParts(
     "aiokafka",
-    _WORKS,
+    _WORKING_VERSION,
     "streamfw cannot connect to Kafka or publish",
     {
-        **_SENDING,
+        **_NAMES_FOR_SENDING,
         "aiokafka.conn:AIOKafkaConnection": "_closed_fut _last_action _loop _reader _request_timeout _requests "
         "_send_sasl_token _versions|_version_info _writer connected",
         "aiokafka.record.default_records": "_DefaultRecordBatchBuilderPy",
     },
 )
 
-_CLIENT = {
-    **_ASKING,
+_CLIENT_NAMES = {
+    **_NAMES_FOR_REQUESTS,
     "aiokafka.client:AIOKafkaClient": "_conns _get_conn _md_synchronizer _metadata_update "
     "_on_connection_closed _request_timeout_ms _sync_task add_topic bootstrap cluster force_metadata_update send",
 }
 
 CONSUMING = PrivateParts(
     "aiokafka",
-    _WORKS,
+    _WORKING_VERSION,
     "streamfw cannot read from Kafka",
     {
-        **_CLIENT,
+        **_CLIENT_NAMES,
         "aiokafka:AIOKafkaConsumer": "_client _closed _coordinator _fetcher _group_id _subscription",
         "aiokafka.consumer.fetcher": "MemoryRecords READ_COMMITTED",
         "aiokafka.consumer.fetcher:Fetcher": "_fetch_max_wait_ms _fetch_task _notify _pending_tasks _records "
@@ -67,10 +69,10 @@ CONSUMING = PrivateParts(
 
 TRANSACTIONS = PrivateParts(
     "aiokafka",
-    _WORKS,
+    _WORKING_VERSION,
     "no subscriber can use transactional=True",
     {
-        **_CLIENT,
+        **_CLIENT_NAMES,
         "aiokafka:AIOKafkaProducer": "_sender _txn_manager client",
         "aiokafka.producer.sender:Sender": "sender_task",
         "aiokafka.producer.transaction_manager:TransactionManager": "_transaction_waiter fatal_error",

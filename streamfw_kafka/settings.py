@@ -23,16 +23,16 @@ Partitioner: TypeAlias = Literal["murmur2", "crc32"]
 Isolation: TypeAlias = Literal["read_committed", "read_uncommitted"]
 Compression: TypeAlias = Literal["none", "gzip", "snappy", "lz4", "zstd"]
 
-_PORT: Final = 9092
-_SECURE: Final = "kafka+tls://"
-_LEGAL: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
-_EXTENSION: Final = re.compile(r"(?!auth=)[A-Za-z]+=[ -~]+")  # RFC 7628, section 3.1
-_ENVELOPE: Final = 1024  # bytes of a produce request around one batch, with topic and transactional id
+_DEFAULT_PORT: Final = 9092
+_TLS_URL_PREFIX: Final = "kafka+tls://"
+_LEGAL_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+_SASL_EXTENSION: Final = re.compile(r"(?!auth=)[A-Za-z]+=[ -~]+")  # RFC 7628, section 3.1
+_REQUEST_OVERHEAD_BYTES: Final = 1024  # bytes of a produce request around one batch, with topic and transactional id
 
 
 def is_legal_name(name: object) -> bool:
     """Return whether a topic or a static member can have this name (`Topic.validate` in the server's source)."""
-    return isinstance(name, str) and _LEGAL.fullmatch(name) is not None and name not in (".", "..")
+    return isinstance(name, str) and _LEGAL_NAME.fullmatch(name) is not None and name not in (".", "..")
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
@@ -79,10 +79,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     reply_topic: str = f"{REPLY_PREFIX}all"
 
     def __post_init__(self) -> None:
-        refuse([*_choice_mistakes(self), *_range_mistakes(self)] or _mistakes_together(self))
+        refuse([*_choice_mistakes(self), *_range_mistakes(self)] or _combination_mistakes(self))
         if self.tls:
             tls_context(self.ca, self.cert, self.key)
-        _ = self.secret  # checks it
+        _ = self.secret  # reading it validates the password options
 
     @cached_property
     def secret(self) -> Secret:
@@ -92,15 +92,15 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     @property
     def extensions(self) -> list[str]:
         """The `sasl_extensions`, each as ``name=value``."""
-        return [one.strip() for one in self.sasl_extensions.split(",")] if self.sasl_extensions else []
+        return [extension.strip() for extension in self.sasl_extensions.split(",")] if self.sasl_extensions else []
 
     @cached_property
     def max_batch(self) -> int | None:
         """The bytes of records that fit into `max_request`. Compression can enlarge random data a little."""
         if self.max_request is None:
             return None
-        room = self.max_request - _ENVELOPE - len(self.client_id.encode())
-        return room if self.compression == "none" else room * 99 // 100
+        available_bytes = self.max_request - _REQUEST_OVERHEAD_BYTES - len(self.client_id.encode())
+        return available_bytes if self.compression == "none" else available_bytes * 99 // 100
 
 
 # Lowest value, highest value. The server has limits of its own, for example for session_timeout, and names them when it
@@ -127,72 +127,78 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "metadata_age": (0.1, 3600),
     "max_idle": (1, 86_400),
 }
-_WHOLE: Final = frozenset({"partitions", "replication", "commit_after", "open_limit", "window_limit", "max_body"})
+_INTEGER_OPTIONS: Final = frozenset(
+    {"partitions", "replication", "commit_after", "open_limit", "window_limit", "max_body"}
+)
 
 
-def _choice_mistakes(s: Settings) -> Iterable[str]:
-    for name, choices, given in (
-        ("sasl", Sasl, s.sasl),
-        ("isolation", Isolation, s.isolation),
-        ("compression", Compression, s.compression),
-        ("partitioner", Partitioner, s.partitioner),
+def _choice_mistakes(settings: Settings) -> Iterable[str]:
+    for name, choices, value in (
+        ("sasl", Sasl, settings.sasl),
+        ("isolation", Isolation, settings.isolation),
+        ("compression", Compression, settings.compression),
+        ("partitioner", Partitioner, settings.partitioner),
     ):
-        if given is not None and given not in get_args(choices):
-            yield f"{name}={given!r}: one of {', '.join(get_args(choices))} is needed"
-    if s.compression in ("snappy", "lz4", "zstd") and not getattr(codec, f"has_{s.compression}")():
-        yield f"compression={s.compression!r}: its codec is not installed; pip install cramjam"
+        if value is not None and value not in get_args(choices):
+            yield f"{name}={value!r}: one of {', '.join(get_args(choices))} is needed"
+    if settings.compression in ("snappy", "lz4", "zstd") and not getattr(codec, f"has_{settings.compression}")():
+        yield f"compression={settings.compression!r}: its codec is not installed; pip install cramjam"
 
 
-def _range_mistakes(s: Settings) -> Iterable[str]:
-    yield from range_mistakes(s, _RANGES, _WHOLE)
+def _range_mistakes(settings: Settings) -> Iterable[str]:
+    yield from range_mistakes(settings, _RANGES, _INTEGER_OPTIONS)
     for name in ("partitions", "replication"):
-        if getattr(s, name) == 0:
+        if getattr(settings, name) == 0:
             yield f"{name}=0: at least one is needed, or -1 for the server's default"
-    if s.max_request is not None:
-        yield from range_mistakes(s, {"max_request": (32_768, 2**31 - 1)}, {"max_request"})
+    if settings.max_request is not None:
+        yield from range_mistakes(settings, {"max_request": (32_768, 2**31 - 1)}, {"max_request"})
     for name in ("static_member", "reply_topic"):
-        if (value := getattr(s, name)) is not None and not is_legal_name(value):
+        if (value := getattr(settings, name)) is not None and not is_legal_name(value):
             yield f"{name}={value!r}: 1 to 249 letters, digits, '.', '_' and '-' are needed"
-    if not all(map(_EXTENSION.fullmatch, s.extensions)):
+    if not all(map(_SASL_EXTENSION.fullmatch, settings.extensions)):
         yield "sasl_extensions: name=value,name=value is needed, with names of letters (not 'auth') and values in ASCII"
 
 
-def _mistakes_together(s: Settings) -> Iterable[str]:
-    has_secret = s.password is not None or s.password_file is not None
-    if s.sasl == "OAUTHBEARER":
+def _combination_mistakes(settings: Settings) -> Iterable[str]:
+    """Yield the mistakes of options that are valid alone but contradict each other."""
+    has_secret = settings.password is not None or settings.password_file is not None
+    if settings.sasl == "OAUTHBEARER":
         if not has_secret:
             yield "sasl='OAUTHBEARER' without a token: give password= (text or a function) or password_file="
-    elif s.sasl_extensions:
+    elif settings.sasl_extensions:
         yield "sasl_extensions: only sasl=OAUTHBEARER has them"
-    elif s.sasl and not s.username:
-        yield f"sasl={s.sasl!r} without a user name: write it into the URL, kafka://user:password@.."
-    elif has_secret and not s.username:
+    elif settings.sasl and not settings.username:
+        yield f"sasl={settings.sasl!r} without a user name: write it into the URL, kafka://user:password@.."
+    elif has_secret and not settings.username:
         yield "password: there is no user name with it; a token needs sasl=OAUTHBEARER"
-    if s.username and not s.sasl:
-        yield f"username={s.username!r} without sasl=: one of {', '.join(get_args(Sasl))} is needed"
-    yield from tls_mistakes(s, _SECURE)
-    if s.heartbeat * 3 > s.session_timeout:
-        yield f"heartbeat={s.heartbeat:g} is more than a third of session_timeout={s.session_timeout:g}"
-    if s.rebalance_drain >= s.rebalance_timeout:
-        yield f"rebalance_drain={s.rebalance_drain:g} is not below rebalance_timeout={s.rebalance_timeout:g}"
-    if s.window_limit < s.open_limit:
-        yield f"window_limit={s.window_limit} is below open_limit={s.open_limit}"
-    if s.linger >= s.publish_timeout:
-        yield f"linger={s.linger:g} is not below publish_timeout={s.publish_timeout:g}"
+    if settings.username and not settings.sasl:
+        yield f"username={settings.username!r} without sasl=: one of {', '.join(get_args(Sasl))} is needed"
+    yield from tls_mistakes(settings, _TLS_URL_PREFIX)
+    if settings.heartbeat * 3 > settings.session_timeout:
+        yield f"heartbeat={settings.heartbeat:g} is more than a third of session_timeout={settings.session_timeout:g}"
+    if settings.rebalance_drain >= settings.rebalance_timeout:
+        yield (
+            f"rebalance_drain={settings.rebalance_drain:g} is not below "
+            f"rebalance_timeout={settings.rebalance_timeout:g}"
+        )
+    if settings.window_limit < settings.open_limit:
+        yield f"window_limit={settings.window_limit} is below open_limit={settings.open_limit}"
+    if settings.linger >= settings.publish_timeout:
+        yield f"linger={settings.linger:g} is not below publish_timeout={settings.publish_timeout:g}"
 
 
-_READER: Final = UrlReader(
+_URL_READER: Final = UrlReader(
     Settings,
-    ports={"kafka": _PORT, "kafka+tls": _PORT},
+    ports={"kafka": _DEFAULT_PORT, "kafka+tls": _DEFAULT_PORT},
     secure="kafka+tls",
     form="kafka://user:password@host:port,host:port/?option=value (or kafka+tls://..)",
     hosts="bootstrap",
 )
 
 
-def parsed(url: str, **options: Any) -> Settings:
+def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
-    values = _READER.read(url, options)
+    values = _URL_READER.read(url, options)
     if values.get("username"):
         values.setdefault("sasl", "PLAIN")
     return Settings(bootstrap=tuple(f"{host}:{port}" for host, port in values.pop("hosts")), **values)

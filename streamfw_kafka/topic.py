@@ -58,33 +58,33 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
 
     def mistakes(self, subscription: Subscription) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        name = name_mistake(self.name)
-        found = self._pattern_mistakes() if self.pattern is not None else [name] if name else []
-        dead = subscription.dead_letter
-        if dead is not None and not found and (mistake := name_mistake(dead)):
-            found.append(f"its dead letters: {mistake}; give another one with dead_letter=")
-        if self.partitions is not None and not _are_partitions(self.partitions):
-            found.append(f"Topic(partitions={self.partitions!r}): numbers of partitions, each once, are needed")
-        found += self._start_mistakes()
-        if (given := str(self.truncated)) not in ("beginning", "end"):
-            found.append(f"Topic(truncated={given!r}): 'beginning' or 'end' is needed")
+        wrong_name = name_mistake(self.name)
+        mistakes = self._pattern_mistakes() if self.pattern is not None else [wrong_name] if wrong_name else []
+        dead_letter_topic = subscription.dead_letter
+        if dead_letter_topic is not None and not mistakes and (mistake := name_mistake(dead_letter_topic)):
+            mistakes.append(f"its dead letters: {mistake}; give another one with dead_letter=")
+        if self.partitions is not None and not _are_partition_numbers(self.partitions):
+            mistakes.append(f"Topic(partitions={self.partitions!r}): numbers of partitions, each once, are needed")
+        mistakes += self._start_mistakes()
+        if (truncated := str(self.truncated)) not in ("beginning", "end"):
+            mistakes.append(f"Topic(truncated={truncated!r}): 'beginning' or 'end' is needed")
         if self.retry_topic:
-            found += self._retry_mistakes(subscription)
+            mistakes += self._retry_mistakes(subscription)
         if subscription.transactional and (self.mixed_batches or self.partitions is not None):
-            found.append(
+            mistakes.append(
                 "Topic(mixed_batches=True) or Topic(partitions=..) with transactional=True: a transaction belongs to "
                 "one partition, which the group has given us"
             )
-        return found
+        return mistakes
 
     def route(self, name: str) -> Route | None:
         """See `streamfw.broker.Routed`: accepts the messages of the topic, or of the topics that match the pattern."""
         if self.pattern is None:
             return (lambda key, headers: True) if name == self.name else None
-        if found := self._pattern_mistakes():
-            raise ValueError(found[0])
+        if mistakes := self._pattern_mistakes():
+            raise ValueError(mistakes[0])
         pattern = str(self.pattern)
-        if not re.match(whole(pattern), name):
+        if not re.match(whole_name_pattern(pattern), name):
             return None
         return lambda key, headers: not is_unasked_copy(pattern, name, headers, re.fullmatch)
 
@@ -94,7 +94,7 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
         except re.error as error:
             return [f"Topic(pattern={self.pattern!r}): not a regular expression: {error}"]
         try:
-            re.compile(whole(str(self.pattern)))
+            re.compile(whole_name_pattern(str(self.pattern)))
         except re.error as error:
             return [f"Topic(pattern={self.pattern!r}): flags belong in a group, as in (?i:..): {error}"]
         if self.partitions is not None or isinstance(self.start, Mapping):
@@ -112,25 +112,25 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
         return position_mistake(to)
 
     def _retry_mistakes(self, subscription: Subscription) -> list[str]:
-        found = []
-        retry = self.retry_name(subscription.group)
-        if mistake := name_mistake(retry):
-            found.append(f"its retry topic: {mistake}; give another one with retry_topic=")
-        if retry in (self.name, subscription.dead_letter, subscription.listed_at):
-            what = "the topic itself" if retry == self.name else "its dead letter topic"
-            found.append(f"Topic(retry_topic={retry!r}): that is {what}")
+        mistakes = []
+        retry_topic = self.retry_name(subscription.group)
+        if mistake := name_mistake(retry_topic):
+            mistakes.append(f"its retry topic: {mistake}; give another one with retry_topic=")
+        if retry_topic in (self.name, subscription.dead_letter, subscription.listed_at):
+            conflict = "the topic itself" if retry_topic == self.name else "its dead letter topic"
+            mistakes.append(f"Topic(retry_topic={retry_topic!r}): that is {conflict}")
         if self.pattern is not None or self.partitions is not None:
-            found.append("Topic(retry_topic=..): needs a topic of one name, read as a group")
+            mistakes.append("Topic(retry_topic=..): needs a topic of one name, read as a group")
         if subscription.ordered_by is not None and not self.overtaking:
-            found.append(
+            mistakes.append(
                 f"Topic(retry_topic=..) with ordered_by={subscription.ordered_by!r}: later messages would pass one "
                 "that waits; drop one of the two, or allow it with overtaking=True"
             )
         if subscription.transactional:
-            found.append("Topic(retry_topic=..) with transactional=True: a transaction keeps its partition's order")
+            mistakes.append("Topic(retry_topic=..) with transactional=True: a transaction keeps its partition's order")
         if not isinstance(self.retry_after, int | float) or self.retry_after < 0:
-            found.append(f"Topic(retry_after={self.retry_after!r}): seconds, zero or more, are needed")
-        return found
+            mistakes.append(f"Topic(retry_after={self.retry_after!r}): seconds, zero or more, are needed")
+        return mistakes
 
     def retry_name(self, group: str) -> str | None:
         """Return the name of the retry topic, or None."""
@@ -158,29 +158,32 @@ def position_mistake(to: object) -> str | None:
         return None
     if isinstance(to, datetime):
         return "a time without a time zone means another moment on each machine" if to.tzinfo is None else None
-    if isinstance(to, Mapping) and all(_is_count(p) and _is_count(o) for p, o in to.items()):
+    if isinstance(to, Mapping) and all(
+        _is_non_negative_int(partition) and _is_non_negative_int(offset) for partition, offset in to.items()
+    ):
         return None
     return "'earliest', 'latest', a datetime or offsets by partition are needed"
 
 
-def whole(pattern: str, but: str | None = None) -> str:
-    """Return a pattern that matches whole names except `but`, broadcasts, and the topics of ``on_dead_letter=``.
+def whole_name_pattern(pattern: str, excluded_topic: str | None = None) -> str:
+    """Return a pattern that matches whole names except `excluded_topic`, broadcasts, and the topics of
+    ``on_dead_letter=``.
 
     aiokafka only matches the beginning.
     """
-    excepted = rf"(?!{re.escape(but)}\Z)" if but else ""
-    return rf"{excepted}(?!{re.escape(BROADCAST_PREFIX)}|{re.escape(ON_DEAD_LETTER)})(?:{pattern})\Z"
+    exclusion = rf"(?!{re.escape(excluded_topic)}\Z)" if excluded_topic else ""
+    return rf"{exclusion}(?!{re.escape(BROADCAST_PREFIX)}|{re.escape(ON_DEAD_LETTER)})(?:{pattern})\Z"
 
 
-def _are_partitions(value: object) -> bool:
+def _are_partition_numbers(value: object) -> bool:
     return (
         isinstance(value, Sequence)
         and not isinstance(value, str)
         and len(value) > 0
-        and all(map(_is_count, value))
+        and all(map(_is_non_negative_int, value))
         and len(set(value)) == len(value)
     )
 
 
-def _is_count(value: object) -> bool:
+def _is_non_negative_int(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= 0

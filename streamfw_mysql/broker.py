@@ -8,27 +8,27 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription, UnitOfWork
-from streamfw.brokerkit.own_tables.decoding import RowBodies
-from streamfw.brokerkit.own_tables.locked import LONGEST_CLAIM
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
+from streamfw.brokerkit.own_tables.locked import MAX_CLAIM_SECONDS
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.secrets import Password
 from streamfw.brokerkit.sql.connection import name_mistakes
-from streamfw.brokerkit.sql.inserts import Inserts
-from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
 
 from .callers import CallerTransaction
-from .catalog import publishers_layout
+from .catalog import read_publisher_layout
 from .connection import MySqlConnection
-from .database import SESSIONS, MySqlDatabase
+from .database import SHARED_SESSIONS, MySqlDatabase
 from .dialect import MySqlDialect
 from .differences import differences
 from .queue import Queue
-from .rowlock import claims_of, locks_rows
-from .schema import migrated, missing_steps
-from .settings import DRIVERS, Form, Settings, SslMode, parsed
+from .rowlock import max_open_claims, uses_row_locks
+from .schema import apply_migrations, missing_steps
+from .settings import DRIVERS, Form, Settings, SslMode, parse_settings
 
 
 class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
@@ -102,29 +102,32 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         password_file: str | None = None,
         routes: Mapping[str, QueueTable] | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        settings = parsed(url, **given)
+        settings = parse_settings(url, **options)
         self._settings = settings
-        self._by_leases = msgspec.structs.replace(
+        self._lease_capabilities = msgspec.structs.replace(
             MySqlBroker.capabilities, delay=1.3 * settings.poll, max_body=settings.max_body
         )
         self.routes = TableRoutes(routes)
-        self._inserts = Inserts(self.routes, publishers_layout)
-        self._decoders: dict[tuple[str, str], RowBodies] = {}
-        self._identities: set[object] = set()
+        self._inserts = OwnInserts(self.routes, read_publisher_layout)
+        self._decoders: dict[tuple[str, str], RowBodyDecoder] = {}  # by name and group
+        self._identities: set[object] = set()  # see `CallerTransaction`
         self.capabilities = self.capabilities_of(Subscription("any"))
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """An ordered subscription retries in the process, because other rows of its key would overtake. A claim by row
-        locks writes nothing, so a crash counts no attempt."""
+        """Return the capabilities of the subscription's form.
+
+        An ordered subscription retries in the process, because other rows of its key would overtake. A claim by row
+        locks writes nothing, so a crash counts no attempt.
+        """
         if isinstance(subscription.source, QueueTable):
-            return subscription.source.capabilities(self._by_leases, subscription)
-        if subscription.ordered_by == "key" or not locks_rows(subscription, self._settings.form):
-            return msgspec.structs.replace(self._by_leases, retry=subscription.ordered_by is None)
-        delay = 1.3 * self._settings.poll + LONGEST_CLAIM
+            return subscription.source.capabilities(self._lease_capabilities, subscription)
+        if subscription.ordered_by == "key" or not uses_row_locks(subscription, self._settings.form):
+            return msgspec.structs.replace(self._lease_capabilities, retry=subscription.ordered_by is None)
+        delay = 1.3 * self._settings.poll + MAX_CLAIM_SECONDS
         return msgspec.structs.replace(
-            self._by_leases,
+            self._lease_capabilities,
             settlement="grouped",
             delay=delay,
             attempts="process",
@@ -142,21 +145,21 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
-        yield from name_mistakes(Queues(MySqlDialect(), 0, lambda names: None), subscription)
+        yield from name_mistakes(StandardTable(MySqlDialect(), 0, lambda names: None), subscription)
         source = subscription.source
-        locks = locks_rows(subscription, self._settings.form)
+        is_rowlock = uses_row_locks(subscription, self._settings.form)
         if isinstance(source, QueueTable):
             if source.form == "advisory":
                 yield f"QueueTable({source.table!r}): on MySQL, choose form='lease' or form='rowlock'"
             yield from source.mistakes(subscription)
             return
         yield from source.mistakes() if isinstance(source, Queue) else super().mistakes(subscription)
-        if locks and subscription.ordered_by == "key":
+        if is_rowlock and subscription.ordered_by == "key":
             yield "ordered_by='key' needs form='lease': a row lock does not hold a key"
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
         """See `Broker.mistakes_of_all`."""
-        needed = sum(s.workers for s in subscriptions if s.transactional)
+        needed = sum(subscription.workers for subscription in subscriptions if subscription.transactional)
         size = self._settings.pool_size
         if needed > size:
             yield f"the transactional subscribers need {needed} connections: set pool_size={needed} ({size})"
@@ -165,8 +168,13 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         """See `Broker.connections`."""
         form = self._settings.form
         size = self._settings.pool_size
-        users = [s for s in subscriptions if s.transactional or locks_rows(s, form)]
-        return SESSIONS + 1 + sum(claims_of(s, size) for s in users)
+        connection_holders = [
+            subscription
+            for subscription in subscriptions
+            if subscription.transactional or uses_row_locks(subscription, form)
+        ]
+        # The 1 is the session that renews.
+        return SHARED_SESSIONS + 1 + sum(max_open_claims(subscription, size) for subscription in connection_holders)
 
     def ordered_source(self, name: str) -> Queue:
         """See `OutboxSources.ordered_source`. Row locks keep no order."""
@@ -176,7 +184,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         """See `Broker.decoder`. Without a payload, the row is the message."""
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
-        bodies = RowBodies(annotation)
+        bodies = RowBodyDecoder(annotation)
         self._decoders[subscription.name, subscription.group] = bodies
         return bodies
 
@@ -201,6 +209,6 @@ async def migrate(broker: MySqlBroker, plan: bool = False) -> Sequence[str]:
     database = MySqlDatabase(broker._settings)
     try:
         await database.begin()
-        return await (missing_steps if plan else migrated)(database)
+        return await (missing_steps if plan else apply_migrations)(database)
     finally:
         await database.close()

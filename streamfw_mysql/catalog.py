@@ -1,4 +1,8 @@
-"""Reads the facts of a service's table, and checks it. The rules here are those that only MySQL has."""
+"""Reads the layout of a service's own table from ``information_schema``, and checks that it can serve as a queue.
+
+The rules here are those that only MySQL has. A column's *role* is the option of `QueueTable` that names it, such as
+``due`` or ``done``.
+"""
 
 from __future__ import annotations
 
@@ -11,177 +15,220 @@ from typing import Final, cast
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import rules
-from streamfw.brokerkit.own_tables.decoding import RowBodies
-from streamfw.brokerkit.own_tables.facts import Index, Reference, TableFacts
-from streamfw.brokerkit.own_tables.options import WRITTEN, QueueTable
-from streamfw.brokerkit.own_tables.placeholders import filled
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
+from streamfw.brokerkit.own_tables.facts import ForeignKeyFacts, IndexFacts, TableFacts
+from streamfw.brokerkit.own_tables.options import WRITTEN_ROLES, QueueTable
+from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.sql.database import Session
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.errors import BrokerRefused
 
-from .columns import FACTS, TypedColumn
+from .columns import COLUMN_FIELDS, TypedColumn
 from .database import MySqlDatabase
 from .dialect import MariaDbDialect, dialect_of
 
 # Values of these types cannot be sent back exactly, or have no index as a whole.
-_NO_IDS: Final = re.compile(r"float|double|bit|set|json|.*(text|blob)")
-_OF_TABLE: Final = "where table_schema = ? and table_name = ?"
-_CHECKS: Final = """select constraint_name, check_clause from information_schema.check_constraints
+_UNFIT_ID_TYPES: Final = re.compile(r"float|double|bit|set|json|.*(text|blob)")
+_WHERE_TABLE: Final = "where table_schema = ? and table_name = ?"
+_SELECT_CHECKS: Final = """select constraint_name, check_clause from information_schema.check_constraints
 where constraint_schema = ? and table_name = ?"""
-_REFERENCES: Final = """select table_name, delete_rule in ('RESTRICT', 'NO ACTION')
+_SELECT_REFERENCES: Final = """select table_name, delete_rule in ('RESTRICT', 'NO ACTION')
 from information_schema.referential_constraints where unique_constraint_schema = ? and referenced_table_name = ?"""
 
 
-def _refuse(table: QueueTable, mistakes: Iterable[str]) -> None:
+def _raise_mistakes(table: QueueTable, mistakes: Iterable[str]) -> None:
+    """Raise `BrokerRefused` if there are any mistakes."""
     if text := "; ".join(mistakes):
         raise BrokerRefused(f"MySQL: table {table.table!r}: {text}")
 
 
 @contextmanager
-def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
+def _refusal_as_mistake(table: QueueTable, subject: str) -> Generator[None, None, None]:
+    """Report a statement that the server refuses as a mistake of the table.
+
+    `subject` names the option or the action.
+    """
     try:
         yield
     except BrokerRefused as error:
-        _refuse(table, [f"{what} is refused: {str(error).removeprefix('MySQL: a statement: ')}"])
+        _raise_mistakes(table, [f"{subject} is refused: {str(error).removeprefix('MySQL: a statement: ')}"])
 
 
-def _means_json(column: str, clause: str) -> bool:
-    """MariaDB's type JSON is text with a constraint. Its quotes depend on `sql_mode` and `sql_quote_show_create`."""
+def _is_json_constraint(column: str, clause: str) -> bool:
+    """Return whether a check constraint marks the column as JSON.
+
+    MariaDB's type JSON is text with a constraint. Its quotes depend on `sql_mode` and `sql_quote_show_create`.
+    """
     spellings = [column, *[quote + column.replace(quote, 2 * quote) + quote for quote in '`"']]
     return clause in [f"json_valid({name})" for name in spellings]
 
 
-async def publishers_layout(session: Session, table: QueueTable, whole: bool = False) -> OwnLayout:
-    """See `ReadLayout`. `whole`: also read the indexes and the foreign keys."""
-    ((current, version),) = await session.rows("select database(), version()")
+async def read_publisher_layout(session: Session, table: QueueTable, with_indexes: bool = False) -> OwnLayout:
+    """Read what a publisher needs to know of a table; see `ReadLayout`.
+
+    `with_indexes`: also indexes and foreign keys.
+    """
+    ((current_database, version),) = await session.rows("select database(), version()")
     dialect = dialect_of(version)
-    place = await _place(session, table, current)
-    checks = await session.rows(_CHECKS, place) if isinstance(dialect, MariaDbDialect) else ()
-    json = {name for name, clause in checks if _means_json(name, clause)}
-    sql = f"select {FACTS} from information_schema.columns {_OF_TABLE} order by ordinal_position"
-    found = [[one.decode() if isinstance(one, bytes) else one for one in row] for row in await session.rows(sql, place)]
-    columns = {row[0]: TypedColumn(dialect, row, row[0] in json) for row in found}
-    references = await session.rows(_REFERENCES, place) if whole else ()
+    qualified_name = await _locate_table(session, table, current_database)
+    checks = await session.rows(_SELECT_CHECKS, qualified_name) if isinstance(dialect, MariaDbDialect) else ()
+    json_columns = {name for name, clause in checks if _is_json_constraint(name, clause)}
+    sql = f"select {COLUMN_FIELDS} from information_schema.columns {_WHERE_TABLE} order by ordinal_position"
+    rows = [
+        [cell.decode() if isinstance(cell, bytes) else cell for cell in row]
+        for row in await session.rows(sql, qualified_name)
+    ]
+    columns = {row[0]: TypedColumn(dialect, row, row[0] in json_columns) for row in rows}
+    references = await session.rows(_SELECT_REFERENCES, qualified_name) if with_indexes else ()
     facts = TableFacts(
         is_view=False,
         columns={name: column.facts for name, column in columns.items()},
-        indexes=await _indexes(session, place) if whole else [],
-        references=[Reference(other, bool(forbids)) for other, forbids in references],
+        indexes=await _read_indexes(session, qualified_name) if with_indexes else [],
+        references=[ForeignKeyFacts(child_table, bool(blocks_delete)) for child_table, blocks_delete in references],
     )
-    _refuse(table, rules.column_mistakes(table, facts))
-    return OwnLayout(dialect, table, ".".join(map(dialect.quoted, place)), columns, facts)
+    _raise_mistakes(table, rules.column_mistakes(table, facts))
+    return OwnLayout(dialect, table, ".".join(map(dialect.quoted, qualified_name)), columns, facts)
 
 
-async def subscribers_layout(
-    database: MySqlDatabase, session: Session, subscription: Subscription, decoder: RowBodies | None
+async def read_subscriber_layout(
+    database: MySqlDatabase, session: Session, subscription: Subscription, decoder: RowBodyDecoder | None
 ) -> OwnLayout:
-    """See `SqlConnection.layout_of`."""
+    """Read the layout of a subscriber's table, and check its columns, its indexes, its SQL and the user's rights.
+
+    Raises `BrokerRefused` for a mistake. A missing index for claims is only a warning. See `SqlConnection.layout_of`.
+    """
     table = subscription.source
     ordered = subscription.ordered_by is not None
     log = database.log
     assert isinstance(table, QueueTable)
-    layout = await publishers_layout(session, table, whole=True)
+    layout = await read_publisher_layout(session, table, with_indexes=True)
     facts = layout.facts
-    reading = rules.Reading(table, facts, subscription, _index(layout, "keys", rules.index_columns(table, True)))
-    mistakes = rules.subscriber_mistakes(reading, log, tolerated=[rules.indexed_keys])
-    _refuse(table, [*_of_columns(layout, database.login.in_utc), *mistakes])
-    inside = {*table.ids, *next((one.columns for one in facts.indexes if one.name == "PRIMARY"), ())}
-    outside = [column for name, column in layout.columns.items() if name not in inside]
-    named = table.roles.values()  # a migration may drop any other column
-    outside.sort(key=lambda one: (one.facts.name not in named, one.facts.kind not in ("integer", "timestamp")))
-    layout.use_indexes(cast(Index, facts.unique_index(table.ids)).name, None, outside[0].sql if outside else None)
-    for what, sql in _statements(layout):
-        with _tried(table, what):
+    reading = rules.TableSubscription(
+        table, facts, subscription, _create_index_sql(layout, "keys", rules.index_columns(table, True))
+    )
+    mistakes = rules.subscriber_mistakes(reading, log, tolerated=[rules.require_key_index])
+    _raise_mistakes(table, [*_column_mistakes(layout, database.login.in_utc), *mistakes])
+    key_columns = {*table.ids, *next((index.columns for index in facts.indexes if index.name == "PRIMARY"), ())}
+    others = [column for name, column in layout.columns.items() if name not in key_columns]
+    role_columns = table.roles.values()  # a migration may drop any other column
+    others.sort(
+        key=lambda column: (column.facts.name not in role_columns, column.facts.kind not in ("integer", "timestamp"))
+    )
+    layout.use_indexes(cast(IndexFacts, facts.unique_index(table.ids)).name, None, others[0].sql if others else None)
+    for subject, sql in _trial_statements(layout):
+        with _refusal_as_mistake(table, subject):
             await session.rows(sql, [None] * sql.count("?"))
-    with _tried(table, "query="):
-        mistakes = await layout.choose_body(session, ordered, decoder)
-    _refuse(table, mistakes)
-    if (wanted := _missing_index(layout, ordered)) is not None:
-        rules.warn_of_index(table, log, _index(layout, "claims", wanted))
+    with _refusal_as_mistake(table, "query="):
+        mistakes = await layout.prepare_body(session, ordered, decoder)
+    _raise_mistakes(table, mistakes)
+    if (index_columns := _missing_index_columns(layout, ordered)) is not None:
+        rules.warn_of_missing_index(table, log, _create_index_sql(layout, "claims", index_columns))
     for column in (layout.roles[role].facts for role in ("done", "dead") if role in layout.roles):
         if column.is_flag and column.nullable:
             text = "table %r: no index serves claims while the flag %r may be null: make it `not null default 0`"
             log.warning(text, table.table, column.name)
-    layout.read_again = partial(subscribers_layout, database, subscription=subscription, decoder=decoder)
+    layout.read_again = partial(read_subscriber_layout, database, subscription=subscription, decoder=decoder)
     return layout
 
 
-async def _place(session: Session, table: QueueTable, current: str) -> Sequence[str]:
-    """Return the database and the name of a table with transactions."""
-    for place in ([current, table.table], table.table.split(".", 1)):
-        sql = f"select engine from information_schema.tables {_OF_TABLE}"
-        for (engine,) in await session.rows(sql, place) if len(place) == 2 else ():
+async def _locate_table(session: Session, table: QueueTable, current_database: str) -> Sequence[str]:
+    """Return the names of the table's database and of the table.
+
+    Raises `BrokerRefused` unless it is an InnoDB table.
+    """
+    for qualified_name in ([current_database, table.table], table.table.split(".", 1)):
+        sql = f"select engine from information_schema.tables {_WHERE_TABLE}"
+        for (engine,) in await session.rows(sql, qualified_name) if len(qualified_name) == 2 else ():
             if engine is None:
-                _refuse(table, ["it is a view, whose rows cannot be held: name the table itself"])
+                _raise_mistakes(table, ["it is a view, whose rows cannot be held: name the table itself"])
             if engine != "InnoDB":
-                _refuse(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
-            return place
+                _raise_mistakes(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
+            return qualified_name
     missing = BrokerRefused(
-        f"MySQL: there is no table {table.table!r} in {current!r}: check its spelling and case and the user's rights, "
+        f"MySQL: there is no table {table.table!r} in {current_database!r}: check its spelling and case and the user's "
+        "rights, "
         "or write 'database.table'"
     )
     missing.of_rights = True  # the server hides a table from a user without rights on it
     raise missing
 
 
-def _of_columns(layout: OwnLayout, in_utc: bool) -> Iterator[str]:
+def _column_mistakes(layout: OwnLayout, in_utc: bool) -> Iterator[str]:
+    """Yield the mistakes of the columns that have a role. `in_utc`: new sessions of the server have that time zone."""
     for role, name in layout.table.columns:
         column = cast(TypedColumn, layout.columns[name])
-        if role == "id" and _NO_IDS.fullmatch(column.base):
+        if role == "id" and _UNFIT_ID_TYPES.fullmatch(column.base_type):
             yield f"id={name!r}: the column has the type {column.facts.type}, by which a row cannot be found again"
-        elif role in (*WRITTEN, "id", "order") and "on update" in column.extra:
+        elif role in (*WRITTEN_ROLES, "id", "order") and "on update" in column.extra:
             yield f"{role}={name!r}: each claim would change it: drop its `on update`"
-        elif role == "due" and column.base == "datetime" and "current_timestamp" in column.default and not in_utc:
+        elif role == "due" and column.base_type == "datetime" and "current_timestamp" in column.default and not in_utc:
             yield (
                 f"due={name!r}: its default is local time, and we read UTC: make it a timestamp, or use "
                 "default (utc_timestamp(6))"
             )
 
 
-async def _indexes(session: Session, place: Sequence[str]) -> list[Index]:
-    sql = f"select * from information_schema.statistics {_OF_TABLE} order by index_name <> 'PRIMARY', seq_in_index"
-    indexes: dict[str, Index] = {}
-    for found in await session.named(sql, place):
-        part = {key.lower(): value for key, value in found.items()}
-        if part["index_type"] == "BTREE" and part.get("is_visible") != "NO" and part.get("ignored") != "YES":
-            name = str(part["index_name"])
-            whole = part["column_name"] and not part["sub_part"]
-            index = indexes.setdefault(name, Index(name, part["non_unique"] == 0, False, []))
-            index.columns.append(str(part["column_name"]) if whole else None)
+async def _read_indexes(session: Session, qualified_name: Sequence[str]) -> list[IndexFacts]:
+    """Return the visible B-tree indexes, the primary key first. None stands for an expression or a column's prefix."""
+    sql = f"select * from information_schema.statistics {_WHERE_TABLE} order by index_name <> 'PRIMARY', seq_in_index"
+    indexes: dict[str, IndexFacts] = {}
+    for row in await session.named_rows(sql, qualified_name):
+        index_part = {key.lower(): value for key, value in row.items()}
+        if (
+            index_part["index_type"] == "BTREE"
+            and index_part.get("is_visible") != "NO"
+            and index_part.get("ignored") != "YES"
+        ):
+            name = str(index_part["index_name"])
+            is_whole_column = index_part["column_name"] and not index_part["sub_part"]
+            index = indexes.setdefault(name, IndexFacts(name, index_part["non_unique"] == 0, False, []))
+            index.columns.append(str(index_part["column_name"]) if is_whole_column else None)
     return list(indexes.values())
 
 
-def _missing_index(layout: OwnLayout, ordered: bool) -> list[str] | None:
+def _missing_index_columns(layout: OwnLayout, ordered: bool) -> list[str] | None:
     """Return the columns for an index, unless one leads to the open rows in the order of claims. The optimizer cannot
     say, because it scans any small table."""
     table = layout.table
     indexes = layout.facts.indexes
-    fixed = [name for name in (table.queue, table.status, table.done, table.dead) if name]
+    filter_columns = [name for name in (table.queue, table.status, table.done, table.dead) if name]
     order = [name for name in (table.priority, None if ordered else table.due, table.order) if name] or [table.ids[0]]
-    tested = re.findall(r"\w+", table.where or "")
+    where_words = re.findall(r"\w+", table.where or "")
     narrowing = {table.queue, table.status, table.done} - {None}
     for index in indexes:
         columns = [*index.columns, *indexes[0].columns]  # each index ends with the primary key
-        rest = list(dropwhile(lambda name: name not in order and name in (*fixed, *tested), columns))
-        if rest[: len(order)] == order and (not narrowing or columns[0] in (*fixed, *tested)):
+        remainder = list(dropwhile(lambda name: name not in order and name in (*filter_columns, *where_words), columns))
+        if remainder[: len(order)] == order and (not narrowing or columns[0] in (*filter_columns, *where_words)):
             return None
-    return list(dict.fromkeys([*fixed, *order, *table.ids]))
+    return list(dict.fromkeys([*filter_columns, *order, *table.ids]))
 
 
-def _index(layout: OwnLayout, purpose: str, names: Sequence[str]) -> str:
+def _create_index_sql(layout: OwnLayout, purpose: str, names: Sequence[str]) -> str:
     columns = ", ".join([layout.columns[name].sql for name in names])
+    # See `MySqlDialect.escape_qmarks`.
     return f"create index streamfw_{purpose} on {layout.sql} ({columns})".replace("\0", "?")
 
 
-def _statements(layout: OwnLayout) -> Iterator[tuple[str, str]]:
-    """Yield statements without an effect, by which the server checks the service's SQL and the user's rights."""
+def _trial_statements(layout: OwnLayout) -> Iterator[tuple[str, str]]:
+    """Yield statements without an effect, by which the server checks the service's SQL and the user's rights.
+
+    Each is paired with the option or the action that an error should name.
+    """
     table = layout.table
-    yield "where=" if table.where else "reading", f"select * from {layout.sql} where {layout.wanted} limit 0 for update"
-    if written := [f"{one.sql} = {one.sql}" for role, one in layout.roles.items() if role in WRITTEN]:
-        yield "updating", f"update {layout.sql} set {', '.join(written)} where false"
+    yield (
+        "where=" if table.where else "reading",
+        f"select * from {layout.sql} where {layout.claimable} limit 0 for update",
+    )
+    if assignments := [
+        f"{column.sql} = {column.sql}" for role, column in layout.roles.items() if role in WRITTEN_ROLES
+    ]:
+        yield "updating", f"update {layout.sql} set {', '.join(assignments)} where false"
     if table.deletes:
         yield "deleting", f"delete from {layout.sql} where false"
     for option in ("on_done", "on_retry", "on_dead"):
         sql = getattr(table, option)
         if sql is not None and not sql.lstrip().lower().startswith("call"):
-            yield f"{option}=", f"explain {filled(layout.dialect.verbatim(sql).strip().rstrip(';'), lambda _: '?')}"
+            yield (
+                f"{option}=",
+                f"explain {fill_placeholders(layout.dialect.escape_qmarks(sql).strip().rstrip(';'), lambda _: '?')}",
+            )

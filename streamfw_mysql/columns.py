@@ -1,4 +1,4 @@
-"""A column of a service's table, and its values."""
+"""`TypedColumn`: reads the MySQL type of a column in a service's own table, and converts values to and from it."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
 
-from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind
-from streamfw.brokerkit.sql.database import Record
-from streamfw.brokerkit.sql.own_columns import OwnColumn, duration_in
-from streamfw.codec.row_types import Wanted
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, ColumnKind
+from streamfw.brokerkit.sql.database import ResultRow
+from streamfw.brokerkit.sql.own_columns import OwnColumn, parse_duration
+from streamfw.codec.row_types import AcceptedTypes
 
-from .dialect import MySqlDialect, literal
+from .dialect import MySqlDialect, sql_literal
 
-FACTS: Final = (
+COLUMN_FIELDS: Final = (
     "column_name, data_type, column_type, is_nullable, datetime_precision, character_maximum_length, "
     "character_set_name, column_default, extra"
 )
 """What `TypedColumn` takes from ``information_schema.columns``."""
-_BITS: Final = {"bigint": 63, "int": 31, "mediumint": 23, "smallint": 15, "tinyint": 7}
-_KINDS: Final[Mapping[str, Kind]] = {
-    **dict.fromkeys(_BITS, "integer"),
+_VALUE_BITS: Final = {"bigint": 63, "int": 31, "mediumint": 23, "smallint": 15, "tinyint": 7}  # when signed
+_KIND_BY_TYPE: Final[Mapping[str, ColumnKind]] = {
+    **dict.fromkeys(_VALUE_BITS, "integer"),
     **dict.fromkeys(("decimal", "float", "double"), "number"),
     **dict.fromkeys(("datetime", "timestamp"), "timestamp"),
     **dict.fromkeys(("varchar", "char", "tinytext", "text", "mediumtext", "longtext"), "text"),
@@ -35,58 +35,62 @@ _KINDS: Final[Mapping[str, Kind]] = {
 
 
 class TypedColumn(OwnColumn):
-    """See `OwnColumn`. `base`: the name of its type. `is_json`: a constraint of MariaDB says so."""
+    """An `OwnColumn` of MySQL, made from a row with `COLUMN_FIELDS`.
 
-    def __init__(self, dialect: MySqlDialect, found: Record, is_json: bool) -> None:
-        name, self.base, type, nullable, digits, length, self._charset, default, extra = found
+    `base_type` is the name of its type, without a length. `is_json`: a constraint of MariaDB marks this text column as
+    JSON.
+    """
+
+    def __init__(self, dialect: MySqlDialect, row: ResultRow, is_json: bool) -> None:
+        name, self.base_type, type, nullable, precision, length, self._charset, default, extra = row
         self._dialect = dialect
         self.default = (default or "").lower()
         self.extra = extra.lower()
-        kind = "json" if is_json else "uuid" if type == "char(32)" else _KINDS.get(self.base, "other")
+        kind = "json" if is_json else "uuid" if type == "char(32)" else _KIND_BY_TYPE.get(self.base_type, "other")
         labels = re.findall(r"'((?:[^']|'')*)'", type) if kind == "enum" else []
         facts = ColumnFacts(
             name=name, type=type, kind=kind, nullable=nullable == "YES", length=length,
             has_default=default not in (None, "NULL") or "auto_increment" in self.extra,
             generated="virtual" in self.extra or "stored" in self.extra,
-            largest=2 ** (_BITS.get(self.base, 63) + ("unsigned" in type)) - 1,
+            largest=2 ** (_VALUE_BITS.get(self.base_type, 63) + ("unsigned" in type)) - 1,
             labels=[label.replace("''", "'") for label in labels],
         )  # fmt: skip
         super().__init__(dialect.quoted(name), facts)
         if kind == "timestamp":
-            self.step = 10 ** (6 - (digits or 0))
+            self.precision = 10 ** (6 - (precision or 0))  # the column's resolution, in microseconds
 
     def literal(self, value: str | int) -> str:
         """See `OwnColumn.literal`."""
-        return literal(value)
+        return sql_literal(value)
 
-    def _timestamp(self, time: datetime) -> object:
-        """The server would round up."""
-        return time.replace(microsecond=time.microsecond - time.microsecond % self.step)
+    def _encode_timestamp(self, time: datetime) -> object:
+        """Round a time down to the column's precision, because the server would round it up."""
+        return time.replace(microsecond=time.microsecond - time.microsecond % self.precision)
 
-    def plain(self, value: object, wanted: Wanted) -> object:
-        """See `OwnColumn.plain`."""
-        if self.base == "bit" and isinstance(value, bytes):
+    def to_json(self, value: object, wanted: AcceptedTypes) -> object:
+        """See `OwnColumn.to_json`. A ``bit`` becomes a number, and a ``tinyint(1)`` may become a boolean."""
+        if self.base_type == "bit" and isinstance(value, bytes):
             value = int.from_bytes(value)
         if self.facts.type == "tinyint(1)" and value in (0, 1) and int not in wanted:
             return bool(value)
-        return super().plain(value, wanted)
+        return super().to_json(value, wanted)
 
-    def taken(self, value: object) -> object:
-        """See `OwnColumn.taken`."""
-        span = duration_in(value) if self.base == "time" and isinstance(value, str) else None
-        return super().taken(value) if span is None else span
+    def from_json(self, value: object) -> object:
+        """See `OwnColumn.from_json`. For a ``time`` column, a text may be a duration."""
+        duration = parse_duration(value) if self.base_type == "time" and isinstance(value, str) else None
+        return super().from_json(value) if duration is None else duration
 
-    def fitted(self, value: object) -> object:
-        """See `Column.fitted`. The length of a text type counts bytes."""
+    def clamp(self, value: object) -> object:
+        """See `Column.clamp`. The length of a text type counts bytes."""
         if not isinstance(value, str) or self.facts.kind not in ("text", "uuid"):
-            return super().fitted(value)
+            return super().clamp(value)
         text = value if self._charset == "utf8mb4" else value.encode("ascii", "backslashreplace").decode()
         length = self.facts.length
-        return text[:length] if "char" in self.base else text.encode()[:length].decode(errors="ignore")
+        return text[:length] if "char" in self.base_type else text.encode()[:length].decode(errors="ignore")
 
     @property
-    def counted(self) -> str:
-        """See `Column.counted`."""
+    def incremented(self) -> str:
+        """See `Column.incremented`."""
         return f"least(coalesce({self.sql}, 0), {self.facts.largest - 1}) + 1"
 
     @property

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.brokerkit.sql.broadcasts import SqlBroadcasts
-from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.inserts import OwnInserts
 from streamfw.brokerkit.sql.migrations import STORE_FORMAT
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.rows import SqlRows
@@ -18,22 +18,27 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerRefused
 
-from .catalog import subscribers_layout
+from .catalog import read_subscriber_layout
 from .database import MySqlDatabase
 from .private import PYMYSQL
 from .queues import PacketQueues
-from .rowlock import LockSource, locks_rows
-from .schema import migrated, missing_steps
+from .rowlock import MySqlLockSource, uses_row_locks
+from .schema import apply_migrations, missing_steps
 from .settings import Settings
 
 
 class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
-    """Created by `MySqlBroker`. `decoders`: of rows that are their own messages, by name and group."""
+    """The connection that `MySqlBroker` creates.
+
+    `decoders` decode the rows of own tables without a payload column. Their keys are the subscription's name and group.
+    """
 
     database: MySqlDatabase
     orm_drivers = ("asyncmy", "aiomysql", "pymysql", "mysqldb", "MySQLdb")
 
-    def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
+    def __init__(
+        self, settings: Settings, inserts: OwnInserts, decoders: Mapping[tuple[str, str], RowBodyDecoder]
+    ) -> None:
         database = MySqlDatabase(settings, supervisor_of(self))
         super().__init__(database, inserts, settings.lease, settings.poll, settings.max_body)
         self._settings = settings
@@ -41,22 +46,26 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
         self.database.login.watch.listeners.append(self.reconnected)
 
     async def begin(self) -> None:
-        """See `Connection.begin`."""
+        """Connect, start the reaper of abandoned sessions, and create missing tables if `auto_migrate` allows it.
+
+        Raises `BrokerRefused` if a new database cannot get its tables. If only later tables are missing, that is at
+        most a warning.
+        """
         await self.database.begin()
         await self.database.check_cluster()
         wake = self.database.login.has_abandoned
         supervisor_of(self).repeat("ending abandoned sessions", self.database.reaper.step, retry=0.25, wake=wake)
-        self.standard = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, self._inserts)
+        self.standard_table = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, self._inserts)
         if not (steps := await missing_steps(self.database)):
             return
         try:
             if not self._settings.auto_migrate:
                 raise BrokerRefused(f"MySQL: {self._settings.address} lacks our tables: run `streamfw mysql migrate`")
-            await migrated(self.database)
+            await apply_migrations(self.database)
         except BrokerRefused as error:
             if STORE_FORMAT in steps:  # a new database
                 raise
-            if all("streamfw_process" in step for step in steps):  # a process that wants this table says so itself
+            if all("streamfw_process" in step for step in steps):  # a process that needs this table reports it itself
                 return
             self.database.log.warning(
                 "%s. Only unique messages, limits over all processes, jobs, tasks and pauses need them", error
@@ -66,17 +75,17 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
         """See `SqlConnection.layout_of`."""
         decoder = self._decoders.get((subscription.name, subscription.group))
         return await self.database.read(
-            lambda session: subscribers_layout(self.database, session, subscription, decoder)
+            lambda session: read_subscriber_layout(self.database, session, subscription, decoder)
         )
 
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
         """See `SqlConnection.new_source`."""
         settings = self._settings
-        self.database.reaper.watches |= subscription.transactional
+        self.database.reaper.always_scans |= subscription.transactional
         # A broadcast needs leases, because only their acknowledgements are durable at once.
-        if is_broadcast(subscription.name) or not locks_rows(subscription, settings.form):
+        if is_broadcast(subscription.name) or not uses_row_locks(subscription, settings.form):
             return super().new_source(subscription, rows, lease)
-        return LockSource(self, self.database, self.standard, subscription, rows, lease, settings)
+        return MySqlLockSource(self, self.database, self.standard_table, subscription, rows, lease, settings)
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""

@@ -1,9 +1,10 @@
-"""The connections of one process, and the transactions on them.
+"""The connection pools of one process, and the transactions on them.
 
-Theory of operation
-    Our own sessions wait one second for a lock, and work is repeated after that and after a deadlock. So no statement
-    goes on waiting in the server when we have given up. The server ends these sessions when they are silent for a
-    lease's term, which frees the locks of a suspended process.
+Our own sessions wait one second for a lock, and work is repeated after that and after a deadlock. So no statement goes
+on waiting in the server when we have given up. The server ends these sessions when they are idle for a lease's term,
+which frees the locks of a suspended process.
+
+A `Link` is one connection. *Work* is an async function that runs statements on a session.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import re
 import time
 from typing import Final, TypeVar
 
-from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.leases.table import FailureType
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.sql.database import Database, Work
 from streamfw.contracts.store.transactions import Terms
@@ -24,35 +25,41 @@ from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerUnavailable
 
 from .dialect import MySqlDialect, dialect_of
-from .errors import DEADLOCK, Lost, failure, number
+from .errors import DEADLOCK, Lost, classify_failure, error_number
 from .handler_sessions import HandlerSessions
 from .link import Undecodable
 from .login import Login
-from .pool import Pool
+from .pool import LinkPool
 from .reaper import Reaper
 from .session import MySqlSession
 from .settings import Settings
-from .transaction import UTC, HandlerTransaction
+from .transaction import UTC_ZONE, HandlerTransaction
 
 T = TypeVar("T")
-SESSIONS: Final = 4
-"""Shared sessions for claims, settlements and publishing. One more renews."""
-_LEAST_IDLE: Final = 5  # seconds; a busy event loop must not end the session that renews
+SHARED_SESSIONS: Final = 4
+"""The number of shared sessions for claims, settlements and publishing. One more session renews leases."""
+_MIN_IDLE_SECONDS: Final = 5  # a busy event loop must not end the session that renews
 # MariaDB's limits for idle transactions would replace wait_timeout.
-_OWN: Final = f"""{UTC}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1
+_SESSION_VARIABLES: Final = f"""{UTC_ZONE}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1
   /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"""
-_CLUSTERS: Final = {
+_UNSUPPORTED_CLUSTERS: Final = {
     ("wsrep_on", "ON"): "Galera",
     ("group_replication_single_primary_mode", "OFF"): "Group Replication with several primaries",
 }
-_UNSUPPORTED: Final = (
+_CLUSTER_WARNING: Final = (
     "%s is not supported: its locks do not reach every node or shard. Unless all connections lead to one primary, "
     "messages can be handled twice, out of order, or be lost"
 )
 
 
 class MySqlDatabase(Database):
-    """See `Database`. `claims` has the connections of the row lock form, and `handlers` those of transactions."""
+    """The `Database` of MySQL and MariaDB. It has separate connections for each purpose:
+
+    - `shared_pool`: claims by lease, settlements and publishing.
+    - `_renewal_pool`: one connection for renewals and for the `reaper`.
+    - `claim_pool`: the transactions of the row lock form.
+    - `handlers`: the transactions of handlers.
+    """
 
     log = logging.getLogger("streamfw.mysql")
     dialect: MySqlDialect
@@ -61,99 +68,109 @@ class MySqlDatabase(Database):
         self.login = Login(settings)
         self.dialect = MySqlDialect()
         self.timeout = settings.command_timeout
-        idle = math.ceil(max(term_of(settings.lease), 10)) + 1
-        self.shared = Pool(self.login, SESSIONS, idle, _OWN)
-        self._renewing = Pool(self.login, 1, idle, _OWN)
-        self.claims = Pool(self.login, 10_000, idle, _OWN)
-        self.reaper = Reaper(self.login, term_of(settings.lease), self._renewing, self.shared)
+        idle_seconds = math.ceil(max(term_of(settings.lease), 10)) + 1
+        self.shared_pool = LinkPool(self.login, SHARED_SESSIONS, idle_seconds, _SESSION_VARIABLES)
+        self._renewal_pool = LinkPool(self.login, 1, idle_seconds, _SESSION_VARIABLES)
+        self.claim_pool = LinkPool(self.login, 10_000, idle_seconds, _SESSION_VARIABLES)
+        self.reaper = Reaper(self.login, term_of(settings.lease), self._renewal_pool, self.shared_pool)
         self.handlers = HandlerSessions(self.login, settings, self.rows, self.reaper, Supervisor(owner))
-        self._untold: BrokerError | None = None  # why the server refuses XA, until a warning has said so
+        self._xa_refusal: BrokerError | None = None  # why the server refuses XA, until a warning has reported it
 
     async def check_cluster(self) -> None:
         """Warn about servers that are not supported, and find out whether there are XA transactions."""
-        names = [name for name, _ in _CLUSTERS]
+        names = [name for name, _ in _UNSUPPORTED_CLUSTERS]
         variables = await self.rows("show variables where variable_name in (?, ?)", names)
-        clusters = [_CLUSTERS.get((name, value)) for name, value in variables]
+        clusters = [_UNSUPPORTED_CLUSTERS.get((name, value)) for name, value in variables]
         for cluster in filter(None, [*clusters, *re.findall("Vitess|PlanetScale", self.login.version)[:1]]):
-            self.log.warning(_UNSUPPORTED, cluster)
-        if self.handlers.has_xa and (refusal := await self.handlers.try_xa(self.shared)):
-            self._untold = refusal
+            self.log.warning(_CLUSTER_WARNING, cluster)
+        if self.handlers.has_xa and (refusal := await self.handlers.try_xa(self.shared_pool)):
+            self._xa_refusal = refusal
 
     async def begin(self) -> None:
         """Connect, and choose the dialect."""
-        self.shared.give(link := await self.shared.take())
-        self.dialect = dialect_of(self.login.version, link.packet)
+        self.shared_pool.release(link := await self.shared_pool.acquire())
+        self.dialect = dialect_of(self.login.version, link.max_packet)
 
-    async def _once(self, pool: Pool, work: Work[T], writes: bool) -> T:
-        link = await pool.take()
-        committing = False
+    async def _run_once(self, pool: LinkPool, work: Work[T], writes: bool) -> T:
+        """Run work on a connection of `pool`, and in a transaction if it `writes`.
+
+        A lost connection raises `Lost` only during the commit, because nothing can have taken effect before that.
+        """
+        link = await pool.acquire()
+        is_committing = False
         try:
-            session = MySqlSession.on(link, *["start transaction"] * writes)
+            session = MySqlSession.on_link(link, *["start transaction"] * writes)
             result = await work(session)
-            committing = writes
+            is_committing = writes
             await session.flush(*["commit"] * writes)
             return result
         except Exception as error:
             if writes:
                 await link.roll_back()
-            if isinstance(error, Lost) and not committing:
+            if isinstance(error, Lost) and not is_committing:
                 raise BrokerUnavailable(str(error)) from error.__cause__
             raise
         finally:
-            pool.give(link)
+            pool.release(link)
 
-    async def _repeated(self, pool: Pool, work: Work[T], writes: bool = True, waits: bool = True) -> T:
-        until = time.monotonic() + self.timeout
+    async def _run_with_retries(
+        self, pool: LinkPool, work: Work[T], writes: bool = True, waits_for_locks: bool = True
+    ) -> T:
+        """Run work, and repeat it for up to `timeout` seconds after a deadlock or a result that was not UTF-8.
+
+        With `waits_for_locks`, also repeat it after a wait for a lock has timed out.
+        """
+        deadline = time.monotonic() + self.timeout
         while True:
             try:
-                return await self._once(pool, work, writes)
+                return await self._run_once(pool, work, writes)
             except BrokerUnavailable as error:
                 pool.check_open()  # closing has ended the statement
-                again = number(error) == DEADLOCK or isinstance(error, Undecodable)
-                again = again or (waits and failure(error) == "locked")
-                if not again or time.monotonic() > until:
+                should_retry = error_number(error) == DEADLOCK or isinstance(error, Undecodable)
+                should_retry = should_retry or (waits_for_locks and classify_failure(error) == "locked")
+                if not should_retry or time.monotonic() > deadline:
                     raise
             await asyncio.sleep(random.uniform(0.001, 0.02))
 
     async def read(self, work: Work[T]) -> T:
         """See `Database.read`."""
-        return await self._repeated(self.shared, work, writes=False)
+        return await self._run_with_retries(self.shared_pool, work, writes=False)
 
     async def write(self, work: Work[T]) -> T:
         """See `Database.write`."""
-        return await self._repeated(self.shared, work)
+        return await self._run_with_retries(self.shared_pool, work)
 
     async def settle(self, work: Work[T]) -> T:
         """See `Database.settle`."""
-        return await self._repeated(self.shared, work, waits=False)
+        return await self._run_with_retries(self.shared_pool, work, waits_for_locks=False)
 
-    def serve(self, term: float) -> None:
-        """See `Database.serve`. The server soon ends the renewing session of a process that has vanished."""
+    def add_lease_term(self, term: float) -> None:
+        """See `Database.add_lease_term`. The server soon ends the renewing session of a process that has vanished."""
         self.reaper.term = max(self.reaper.term, term)
-        self._renewing.pace.serve(term)
-        self._renewing.shorten_idle(max(_LEAST_IDLE, math.ceil(term / 2)))
+        self._renewal_pool.pace.add_term(term)
+        self._renewal_pool.shorten_wait_timeout(max(_MIN_IDLE_SECONDS, math.ceil(term / 2)))
 
     async def reserve(self, work: Work[T]) -> T:
         """See `Database.reserve`."""
-        return await self._repeated(self._renewing, work)
+        return await self._run_with_retries(self._renewal_pool, work)
 
-    async def renew(self, work: Work[T], meanwhile: Work[T]) -> T:
+    async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
         """See `Database.renew`."""
-        return await self._repeated(self._renewing, work, waits=False)
+        return await self._run_with_retries(self._renewal_pool, work, waits_for_locks=False)
 
     def transaction(self, terms: Terms) -> HandlerTransaction:
         """See `Database.transaction`."""
-        if self._untold is not None:
+        if self._xa_refusal is not None:
             text = "%s; without XA, a handler that commits by itself writes again at each retry"
-            self.log.warning(text, self._untold)
-            self._untold = None
-        self.serve(self.reaper.term)
-        self.reaper.watches |= not terms.internal
+            self.log.warning(text, self._xa_refusal)
+            self._xa_refusal = None
+        self.add_lease_term(self.reaper.term)
+        self.reaper.always_scans |= not terms.internal
         return HandlerTransaction(self.handlers, terms.lender, terms.internal)
 
-    def failure(self, error: BrokerError) -> Failure | None:
-        """See `Database.failure`."""
-        return failure(error)
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        """See `Database.classify_error`."""
+        return classify_failure(error)
 
     async def close(self) -> None:
         """See `Database.close`."""
@@ -161,6 +178,6 @@ class MySqlDatabase(Database):
             await self.handlers.silence.close()
             await self.reaper.close()
         finally:
-            for pool in (self.shared, self._renewing, self.claims, self.handlers.pool):
+            for pool in (self.shared_pool, self._renewal_pool, self.claim_pool, self.handlers.pool):
                 pool.close()
-        await asyncio.sleep(0)  # transports close their sockets in the next turn
+        await asyncio.sleep(0)  # transports close their sockets in the next iteration of the event loop

@@ -1,4 +1,4 @@
-"""The connection of asyncmy as a handler gets it."""
+"""The proxy for an asyncmy connection that a transactional handler gets. It stops working when the transaction ends."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ else:
     _Connection = asyncmy.Connection  # the compiled code of ``DictCursor(db)`` accepts nothing else
 
 
-_OWN: Final = frozenset(["_check", "_cursors", "_driver", "_execute_text_cursor", "close_cursors", "cursor"])
+_PROXY_ATTRIBUTES: Final = frozenset(
+    ["_check", "_cursors", "_driver", "_execute_text_cursor", "close_cursors", "cursor"]
+)
 
 
-class Handle(_Connection):
-    """Stands for `driver` during one transaction. A task may keep it while the next message has the driver.
+class ConnectionProxy(_Connection):
+    """Forwards to `driver` during one transaction. A task may keep the proxy after that, and must not reach the driver,
+    which then serves the next message.
 
     `check` raises once the transaction is over.
     """
@@ -29,13 +32,15 @@ class Handle(_Connection):
         self._cursors: list[Cursor] = []
 
     def __getattribute__(self, name: str) -> object:
-        if name in _OWN or name.startswith("__"):
+        if name in _PROXY_ATTRIBUTES or name.startswith("__"):
             return object.__getattribute__(self, name)
         self._check()
         return getattr(self._driver, name)
 
     async def _execute_text_cursor(self, *arguments: object) -> object:
-        """Run the statement of such a cursor, which then reads `_result` without a call of `__getattribute__`."""
+        """Run a statement for a compiled cursor such as ``DictCursor(db)``, which then reads `_result` without a call
+        of `__getattribute__`.
+        """
         self._check()
         driver: Any = self._driver
         is_ready = await driver._execute_text_cursor(*arguments)

@@ -6,70 +6,70 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from streamfw.brokerkit.sql.database import Record
+from streamfw.brokerkit.sql.database import ResultRow
 from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused
 
 from .link import new_token
 from .login import Login
-from .pool import Pool
+from .pool import LinkPool
 from .reaper import Reaper
 from .settings import Settings
 
-_IDLE: Final = 8 * 3600  # seconds that a handler's session may be idle
+_IDLE_SECONDS: Final = 8 * 3600  # how long a handler's session may be idle
 # Without this setting, MySQL refuses temporary tables in XA transactions.
-_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"
+_ALLOW_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"
 
 
 class _Query(Protocol):
-    def __call__(self, sql: str, values: Sequence[object] = ()) -> Awaitable[Sequence[Record]]: ...
+    def __call__(self, sql: str, values: Sequence[object] = ()) -> Awaitable[Sequence[ResultRow]]: ...
 
 
 class HandlerSessions:
     """What the transactions of all handlers in a process share. It is also the `Origin` from which an ORM connects.
 
     - `rows` runs a query on one of streamfw's own connections, so it also works while a handler's connection is busy.
-    - `setup` is the first statement of each transaction. `has_xa` says whether the transactions use XA.
-    - `lenders` has the ORMs that are known to use the broker's database.
-    - `read_only`: the server has refused a handler's write. No handler begins until a write works again.
+    - `setup_sql` is the first statement of each transaction. `has_xa` says whether the transactions use XA.
+    - `verified_lenders` has the ORMs that are known to use the broker's database.
+    - `read_only`: the server has refused a handler's write. No handler starts until a write works again.
     """
 
     def __init__(self, login: Login, settings: Settings, rows: _Query, reaper: Reaper, owner: Supervisor) -> None:
         self.reaper = reaper
-        self.login = login
+        self.login = login  # opens connections
         self.rows = rows
         self.size = settings.pool_size
-        self.timeout = settings.command_timeout
-        self.pool = Pool(login, self.size, _IDLE, "autocommit = 0")
-        self.silence = SilenceCheck(self.timeout, owner)
-        self.lenders: set[object] = set()
+        self.timeout = settings.command_timeout  # seconds per statement
+        self.pool = LinkPool(login, self.size, _IDLE_SECONDS, "autocommit = 0")
+        self.silence = SilenceCheck(self.timeout, owner)  # finds statements of handlers that get no reply
+        self.verified_lenders: set[object] = set()
         self.read_only = False
         self.has_xa = settings.xa
-        self.setup = "set autocommit = 0"
+        self.setup_sql = "set autocommit = 0"
 
-    async def try_xa(self, pool: Pool) -> BrokerRefused | None:
+    async def try_xa(self, pool: LinkPool) -> BrokerRefused | None:
         """Run an empty XA transaction on a connection of `pool`. If the server refuses it, turn XA off and return the
         server's error."""
-        link = await pool.take()
-        name = f"'{new_token()}'"
+        link = await pool.acquire()
+        xid = f"'{new_token()}'"
         try:
             with suppress(BrokerRefused):  # the setting needs the privilege SESSION_VARIABLES_ADMIN
-                await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")
-                self.setup = f"set autocommit = 0 {_TEMPORARY_TABLES}"
-            await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")
+                await link.run(f"set autocommit = 1 {_ALLOW_TEMPORARY_TABLES}")
+                self.setup_sql = f"set autocommit = 0 {_ALLOW_TEMPORARY_TABLES}"
+            await link.run(f"xa start {xid}; xa end {xid}; xa rollback {xid}")
         except BrokerRefused as error:
             link.abort()
             self.has_xa = False
             return error
         finally:
-            pool.give(link)
+            pool.release(link)
         return None
 
     async def connect(self, blocking: bool) -> object:
         """See `streamfw.contracts.store.sql.Origin`."""
-        link = await self.login.connect(f"wait_timeout = {_IDLE}, autocommit = 0")
+        link = await self.login.connect(f"wait_timeout = {_IDLE_SECONDS}, autocommit = 0")
         if not blocking:
             return link.driver
         link.close()  # this connection was only opened to find out whether the server has TLS
-        return await self.login.blocking(_IDLE)
+        return await self.login.connect_blocking(_IDLE_SECONDS)

@@ -1,4 +1,7 @@
-"""One connection to the server, whose statements have a time limit and raise the errors of streamfw."""
+"""One connection to the server, whose statements have a time limit and raise the errors of streamfw.
+
+A *script* is one or more statements that are sent in one round trip.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,16 @@ import asyncmy
 from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-from .errors import READ_ONLY, Lost, is_lost, number, translated
+from .errors import READ_ONLY_ERRORS, Lost, error_number, is_lost, translate_error
 
-_ONE_PACKET: Final = 2**24 - 1
-_SHORT: Final = 64 * 1024  # bytes of a script; while a longer one is on its way, its session may look idle
-_LENIENT: Final = codecs.CodecInfo(
+_MAX_PACKET_PAYLOAD: Final = 2**24 - 1
+_SHORT_SCRIPT_BYTES: Final = 64 * 1024  # while a longer script is on its way, its session may look idle
+_LENIENT_CODEC: Final = codecs.CodecInfo(
     codecs.utf_8_encode,
     lambda raw, errors="strict": codecs.utf_8_decode(raw, "surrogateescape", True),
     name="streamfw_utf8",
 )
-codecs.register({_LENIENT.name: _LENIENT}.get)  # asyncmy takes the name of a codec, but no error handler
+codecs.register({_LENIENT_CODEC.name: _LENIENT_CODEC}.get)  # asyncmy takes the name of a codec, but no error handler
 
 
 def new_token() -> str:
@@ -32,24 +35,24 @@ def new_token() -> str:
     return f"streamfw {os.urandom(12).hex()}"
 
 
-def _is_commit(script: str, place: int) -> bool:
-    """Return whether the statement at this place of a script is ``commit``."""
-    return script.split("\n;")[place : place + 1] == ["commit"]
+def _is_commit(script: str, index: int) -> bool:
+    """Return whether the statement at this index of a script is ``commit``."""
+    return script.split("\n;")[index : index + 1] == ["commit"]
 
 
 class Undecodable(BrokerUnavailable):
-    """An answer had text that is not UTF-8. Its connection is closed, and later ones can read such text."""
+    """A result had text that is not UTF-8. Its connection is closed, and later ones can read such text."""
 
 
-class Decoding:
+class DecodingMode:
     """Shared by the links to one database. MariaDB stores half surrogate pairs. After the first of those, links are
-    `lenient`: they escape such bytes, so that one row does not stop the others. That is slower."""
+    `is_lenient`: they escape such bytes, so that one row does not stop the others. That is slower."""
 
-    lenient = False
+    is_lenient = False
 
 
 class Result(NamedTuple):
-    """The answer to one statement. `changed`: the rows that it matched. `description`: as in the DB-API."""
+    """The result of one statement. `changed`: the rows that it matched. `description`: as in the DB-API."""
 
     rows: Sequence[Sequence[Any]]
     changed: int
@@ -59,27 +62,30 @@ class Result(NamedTuple):
 class Link:
     """A connection that runs one script at a time, and is never opened again.
 
-    `packet`: the server's ``max_allowed_packet``. `used`: the monotonic time of its last script. `timeout`:
-    seconds per script. `token`: see `reaper`. `asked`: when it sent a short script that has no answer yet.
+    - `max_packet`: the server's ``max_allowed_packet``.
+    - `used_at`: the monotonic time of its last script.
+    - `timeout`: seconds per script.
+    - `token`: the name of a lock that its session holds, by which `reaper` finds that session on the server.
+    - `waiting_since`: the monotonic time at which it sent a short script that has no reply yet, or else infinity.
     """
 
-    def __init__(self, driver: asyncmy.Connection, timeout: float, decoding: Decoding) -> None:
+    def __init__(self, driver: asyncmy.Connection, timeout: float, decoding: DecodingMode) -> None:
         self.driver = driver
         self._decoding = decoding
         self._raw: Any = driver  # asyncmy has no public way to its transport and to further results
         self.timeout = timeout
-        self.packet = 1 << 30
-        self.used = time.monotonic()
+        self.max_packet = 1 << 30
+        self.used_at = time.monotonic()
         self.token = new_token()
-        self.asked = math.inf
+        self.waiting_since = math.inf
 
     def keep_alive(self) -> None:
         """Send TCP keepalive probes: a handler or a row lock can hold the connection idle for long."""
-        if not self.broken:
+        if not self.is_broken:
             keep_alive(self._raw._transport)
 
     @property
-    def broken(self) -> bool:
+    def is_broken(self) -> bool:
         """True if either side has closed it."""
         return bool(self._raw._stream_broken)
 
@@ -89,8 +95,8 @@ class Link:
         return bool(self._raw.server_status & 1)
 
     @property
-    def ended(self) -> asyncio.Future[None]:
-        """Done when it is closed."""
+    def closed_future(self) -> asyncio.Future[None]:
+        """A future that is done when the connection is closed."""
         future: asyncio.Future[None] = self._raw._proto._closed_waiter
         return future
 
@@ -98,27 +104,28 @@ class Link:
         """Execute statements in one round trip, up to the first that fails. Raises `BrokerError`."""
         data = script.encode()
         raw = self._raw
-        if len(data) + 2 > self.packet:  # the server would end the session
+        if len(data) + 2 > self.max_packet:  # the server would end the session
             raise BrokerRefused(
-                f"MySQL: {doing}: a statement of {len(data):,} bytes exceeds max_allowed_packet={self.packet}: "
+                f"MySQL: {doing}: a statement of {len(data):,} bytes exceeds max_allowed_packet={self.max_packet}: "
                 "raise that setting of the server"
             )
-        if self.broken:
+        if self.is_broken:
             raise BrokerUnavailable(f"MySQL: {doing}: the connection was lost")
         if raw._proto._read_waiter is not None or (raw._result is not None and raw._result.unbuffered_active):
-            raise BrokerRefused(  # we would take its answer for ours, or discard the rest of its rows
+            # We would take its result for ours, or discard the rest of its rows.
+            raise BrokerRefused(
                 "MySQL: a statement of the handler is still under way: await it, and read or close an unbuffered "
                 "cursor, before the handler publishes or returns"
             )
-        self.used = time.monotonic()
+        self.used_at = time.monotonic()
         seconds = timeout or self.timeout
-        self.asked = self.used if len(data) < _SHORT else math.inf
+        self.waiting_since = self.used_at if len(data) < _SHORT_SCRIPT_BYTES else math.inf
         timer = asyncio.get_running_loop().call_later(seconds, self.abort)
         results = list[Result]()
-        lenient = self._decoding.lenient
+        is_lenient = self._decoding.is_lenient
         try:
-            if lenient:
-                self._decode_as(_LENIENT.name)
+            if is_lenient:
+                self._decode_as(_LENIENT_CODEC.name)
             await self._query(data)
             while True:
                 result = raw._result
@@ -127,44 +134,46 @@ class Link:
                     return results
                 await raw.next_result()
         except Exception as error:
-            ours = self._translated(error, doing, lenient, at_commit=_is_commit(script, len(results)))
+            translated_error = self._translate(error, doing, is_lenient, at_commit=_is_commit(script, len(results)))
             # After a failover, only a new connection leads to the primary.
-            if is_lost(error) or isinstance(ours, Lost) or number(error) in READ_ONLY:
+            if is_lost(error) or isinstance(translated_error, Lost) or error_number(error) in READ_ONLY_ERRORS:
                 self.abort()
-            if is_lost(error) and time.monotonic() - self.used >= seconds:
+            if is_lost(error) and time.monotonic() - self.used_at >= seconds:
                 raise Lost(f"MySQL: {doing}: no answer within {seconds:g} s") from error
-            raise ours from error
+            raise translated_error from error
         except BaseException:
             self.abort()
             raise
         finally:
             timer.cancel()
-            self.asked = math.inf
-            if lenient:
+            self.waiting_since = math.inf
+            if is_lenient:
                 self._decode_as("utf8")  # for the statements of a handler
 
-    def _translated(self, error: Exception, doing: str, was_lenient: bool, at_commit: bool) -> BrokerError:
+    def _translate(self, error: Exception, doing: str, was_lenient: bool, at_commit: bool) -> BrokerError:
         """Return our error for a failed statement. Text that is not UTF-8 makes all links lenient."""
         if isinstance(error, UnicodeDecodeError) and not was_lenient:
-            self._decoding.lenient = True
+            self._decoding.is_lenient = True
             return Undecodable(f"MySQL: {doing}: a row has text that is not UTF-8")
-        ours = translated(error, doing)
-        if at_commit and isinstance(ours, UnknownRefusal):
-            return Lost(str(ours))  # a proxy may have lost the server's answer
-        return ours
+        translated_error = translate_error(error, doing)
+        if at_commit and isinstance(translated_error, UnknownRefusal):
+            return Lost(str(translated_error))  # a proxy may have lost the server's reply
+        return translated_error
 
     def _decode_as(self, codec: str) -> None:
+        """Make the driver decode the text of later results with this codec."""
         self._raw._encoding = codec
         self._raw._last_text_meta = None
         self._raw._text_meta_cache.clear()  # it has the decoders of earlier results
 
     async def send(self, statements: Sequence[str]) -> Result:
-        """See `Send`."""
+        """Execute statements in one round trip, and return the result of the last; see `Send`."""
         return (await self.run("\n;".join(statements)))[-1]
 
     async def _query(self, data: bytes) -> None:
+        """Send a script of any length, and read its first result."""
         raw = self._raw
-        if len(data) < _ONE_PACKET:
+        if len(data) < _MAX_PACKET_PAYLOAD:
             await raw.query(data)
             return
         await raw.query(b"do 0")  # reads what is left of earlier results
@@ -173,20 +182,20 @@ class Link:
         await raw._read_query_result()
 
     async def roll_back(self) -> None:
-        """Roll back, or else close it."""
+        """Roll back. If that fails, abort the connection."""
         try:
             await self.run("rollback")
         except BrokerError:
             self.abort()
 
     def abort(self) -> None:
-        """Close it at once. The server rolls back if it hears of that."""
+        """Close the connection at once. The server rolls back if it learns of that."""
         if (transport := self._raw._transport) is not None:
             transport.abort()
         self.driver.close()
 
     def close(self) -> None:
         """Close an idle connection with ``COM_QUIT``, so that the server logs no warning."""
-        if not self.broken:
+        if not self.is_broken:
             self._raw._transport.write(b"\x01\x00\x00\x00\x01")
         self.abort()

@@ -1,8 +1,8 @@
 """Gives the connections of asyncmy 0.2 those parts of 0.3 that `link` and `login` rely on.
 
 Before 0.3, asyncmy sends the password in clear text to any server that asks, and overlooks the end of a transaction
-without autocommit. Before 0.2.14, its errors have no SQLSTATE. Before 0.2.13, it reads from streams, does not tell when
-they end, and goes on using them after a cancellation.
+without autocommit. Before 0.2.14, its errors have no SQLSTATE. Before 0.2.13, it reads from streams, does not report
+when they end, and goes on using them after a cancellation.
 """
 
 from __future__ import annotations
@@ -24,16 +24,18 @@ else:
     _Packet = MysqlPacket
 
 
-_ONE_PACKET: Final = 2**24 - 1
-_IN_CLEAR_TEXT: Final = (b"mysql_clear_password", b"dialog")
-_ASKS_FOR_KEY: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
+_MAX_PACKET_PAYLOAD: Final = 2**24 - 1
+_CLEARTEXT_PLUGINS: Final = (b"mysql_clear_password", b"dialog")
+_PUBLIC_KEY_REQUESTS: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
 
 
-class _Before3(_Connection):  # type: ignore[misc]  # no stubs describe 0.2
+class _ConnectionBefore030(_Connection):  # type: ignore[misc]  # no stubs describe 0.2
+    """The connection for 0.2.14 and later releases of 0.2. It protects the password, and tracks the transaction."""
+
     def __init__(self, *, enable_cleartext_plugin: bool, **options: Any) -> None:
         super().__init__(**options)
         self._secure = options["ssl"] is not None  # or it encrypts the password twice, which the server refuses
-        self._trusted = enable_cleartext_plugin or bool(options["unix_socket"])
+        self._allows_cleartext = enable_cleartext_plugin or bool(options["unix_socket"])
         self._text_meta_cache: dict[object, object] = {}
 
     def close(self) -> None:
@@ -42,73 +44,82 @@ class _Before3(_Connection):  # type: ignore[misc]  # no stubs describe 0.2
         super().close()
 
     async def _process_auth(self, plugin_name: bytes, auth_packet: object) -> object:
-        if plugin_name in _IN_CLEAR_TEXT and not self._trusted:
+        if plugin_name in _CLEARTEXT_PLUGINS and not self._allows_cleartext:
             raise OperationalError(2059, "the server asks for the password in clear text")
         return await super()._process_auth(plugin_name, auth_packet)
 
     def write_packet(self, payload: bytes) -> None:
-        if not self.connected and not self._secure and payload in _ASKS_FOR_KEY:
+        if not self.connected and not self._secure and payload in _PUBLIC_KEY_REQUESTS:
             raise OperationalError(2061, "the server's public key cannot be verified")
-        if len(payload) <= _ONE_PACKET:  # also the parts into which asyncmy has divided a statement
+        if len(payload) <= _MAX_PACKET_PAYLOAD:  # also the parts into which asyncmy has divided a statement
             super().write_packet(payload)
             return
-        for start in range(0, len(payload) + 1, _ONE_PACKET):  # a shorter packet ends it, which may be empty
-            super().write_packet(payload[start : start + _ONE_PACKET])
+        for start in range(0, len(payload) + 1, _MAX_PACKET_PAYLOAD):  # a shorter packet ends it, which may be empty
+            super().write_packet(payload[start : start + _MAX_PACKET_PAYLOAD])
 
     async def _read_query_result(self, unbuffered: bool = False) -> None:
         try:
             await super()._read_query_result(unbuffered)
         except asyncio.CancelledError:
-            self.close()  # the next statement would get this one's answer
+            self.close()  # the next statement would get this one's result
             raise
         if self._result.description is None:
             self.server_status = self._result.server_status
 
 
-class _PacketWithState(_Packet):  # type: ignore[misc]  # no stubs describe 0.2
+class _SqlstatePacket(_Packet):  # type: ignore[misc]  # no stubs describe 0.2
+    """A packet that adds the SQLSTATE to the error that it raises."""
+
     def raise_for_error(self) -> None:
         try:
             super().raise_for_error()
         except MySQLError as error:
+            # An error packet has 0xff, two bytes of number, "#" and the SQLSTATE.
             if (data := self.get_all_data())[3:4] == b"#":
                 vars(error)["sqlstate"] = data[4:9].decode("latin-1")
             raise
 
 
-class _WithoutStates(_Before3):
-    def read_packet(self, packet_type: type = _PacketWithState) -> Awaitable[object]:
+class _ConnectionBefore0214(_ConnectionBefore030):
+    """The connection for 0.2.13. It also gives errors their SQLSTATE."""
+
+    def read_packet(self, packet_type: type = _SqlstatePacket) -> Awaitable[object]:
         packet: Awaitable[object] = super().read_packet(packet_type)
         return packet
 
 
-class _Stream:
-    """Stands for the protocol of later releases."""
+class _StreamProtocol:
+    """Gives a stream reader the attributes that `link` reads from the protocol object of later releases."""
 
     def __init__(self, reader: Any) -> None:
         self._reader = reader
         self._closed_waiter = asyncio.get_running_loop().create_future()
-        reader.feed_eof = self._ending(reader.feed_eof)
-        reader.set_exception = self._ending(reader.set_exception)
+        reader.feed_eof = self._signal_close_after(reader.feed_eof)
+        reader.set_exception = self._signal_close_after(reader.set_exception)
 
-    def _ending(self, tell: Callable[..., None]) -> Callable[..., None]:
-        def end(*error: BaseException) -> None:
-            tell(*error)
+    def _signal_close_after(self, method: Callable[..., None]) -> Callable[..., None]:
+        """Wrap a method of the reader, so that calling it also completes `_closed_waiter`."""
+
+        def wrapper(*error: BaseException) -> None:
+            method(*error)
             if not self._closed_waiter.done():
                 self._closed_waiter.set_result(None)
 
-        return end
+        return wrapper
 
     @property
     def _read_waiter(self) -> object:
         return self._reader._waiter
 
 
-class _OnStreams(_WithoutStates):
+class _ConnectionBefore0213(_ConnectionBefore0214):
+    """The connection for releases that read from streams. It also supplies the protocol and the transport."""
+
     _transport: Any = None
 
     async def connect(self) -> None:
         await super().connect()
-        self._proto = _Stream(self._reader)
+        self._proto = _StreamProtocol(self._reader)
         self._transport = self._writer.transport
 
     def close(self) -> None:
@@ -121,7 +132,7 @@ class _OnStreams(_WithoutStates):
         return self._transport is None or self._transport.is_closing() or self._proto._closed_waiter.done()
 
 
-def has_ended(driver: Any) -> bool:
+def has_stream_ended(driver: Any) -> bool:
     """Return whether a connection of 0.2 that another program has opened has noticed its end."""
     if hasattr(driver, "_stream_broken"):
         return bool(driver._stream_broken)
@@ -131,7 +142,11 @@ def has_ended(driver: Any) -> bool:
 def connection_type(version: str) -> type[Any]:
     """Return the class of connections for a release of asyncmy."""
     release = tuple(map(int, re.findall(r"\d+", version)[:3]))
-    for first_without, kind in (((0, 2, 13), _OnStreams), ((0, 2, 14), _WithoutStates), ((0, 3), _Before3)):
-        if (0, 2) <= release < first_without:  # without its metadata, a recent one says 0.0.0
-            return kind
+    for fixed_in, cls in (
+        ((0, 2, 13), _ConnectionBefore0213),
+        ((0, 2, 14), _ConnectionBefore0214),
+        ((0, 3), _ConnectionBefore030),
+    ):
+        if (0, 2) <= release < fixed_in:  # without its package metadata, a recent release reports 0.0.0
+            return cls
     return asyncmy.Connection

@@ -1,4 +1,4 @@
-"""Idle connections, and a limit on those in use. A broken connection is replaced when the next one is needed."""
+"""A pool of connections (`Link`). A broken connection is replaced when the next one is needed."""
 
 from __future__ import annotations
 
@@ -7,54 +7,55 @@ import time
 from functools import partial
 from typing import Final
 
-from streamfw.brokerkit.leases.pace import Pace
+from streamfw.brokerkit.leases.pace import RenewalTimeouts
 from streamfw.errors import BrokerClosed
 
 from .link import Link
 from .login import Login
 
-_STALE: Final = 120.0  # seconds; routers forget idle connections without telling either side
+_MAX_REUSE_SECONDS: Final = 120.0  # routers forget idle connections without telling either side
 
 
-class Pool:
+class LinkPool:
     """Up to `size` connections. The one that was used last is used next.
 
-    `idle`: seconds after which the server ends a silent session. `variables`: further ones for each session.
+    `wait_timeout`: seconds after which the server ends an idle session. `variables`: further assignments for the
+    ``set session`` of each connection.
     """
 
-    def __init__(self, login: Login, size: int, idle: int, variables: str) -> None:
-        self.idle = idle
+    def __init__(self, login: Login, size: int, wait_timeout: int, variables: str) -> None:
+        self.wait_timeout = wait_timeout
         self._variables = variables
         self._login = login
-        self._room = asyncio.Semaphore(size)
-        self._idle: list[Link] = []
-        self._taken: set[Link] = set()
+        self._capacity = asyncio.Semaphore(size)
+        self._unused: list[Link] = []
+        self._in_use: set[Link] = set()
         self._closed = False
-        self.pace = Pace()
+        self.pace = RenewalTimeouts()  # timeouts for connecting and for statements
 
-    async def take(self) -> Link:
-        """Wait for a connection, which has to be given back. Raises `BrokerError`."""
-        await self._room.acquire()
+    async def acquire(self) -> Link:
+        """Wait for a connection, which the caller must pass to `release`. Raises `BrokerError`."""
+        await self._capacity.acquire()
         try:
-            link = self._reusable() or await self._connect()
+            link = self._pop_reusable() or await self._connect()
             if self._closed:
                 link.close()
             self.check_open()
         except BaseException:
-            self._room.release()
+            self._capacity.release()
             raise
-        link.timeout = min(link.timeout, self.pace.silence)
-        self._taken.add(link)
+        link.timeout = min(link.timeout, self.pace.reply_timeout)
+        self._in_use.add(link)
         return link
 
     async def _connect(self) -> Link:
-        variables = f"wait_timeout = {self.idle}, {self._variables}"
+        variables = f"wait_timeout = {self.wait_timeout}, {self._variables}"
         return await self.pace.connect(partial(self._login.connect, variables), Link.close)
 
-    def shorten_idle(self, seconds: int) -> None:
-        """Let the server end a silent session after at most `seconds`. Unused sessions are replaced for that."""
-        if seconds < self.idle:
-            self.idle = seconds
+    def shorten_wait_timeout(self, seconds: int) -> None:
+        """Let the server end an idle session after at most `seconds`. Unused sessions are replaced for that."""
+        if seconds < self.wait_timeout:
+            self.wait_timeout = seconds
             self.close_unused()
 
     def check_open(self) -> None:
@@ -62,40 +63,47 @@ class Pool:
         if self._closed:
             raise BrokerClosed("the connection to MySQL was closed")
 
-    def _reusable(self) -> Link | None:
+    def _pop_reusable(self) -> Link | None:
+        """Return the most recently used connection that is still usable, or None.
+
+        Close broken and stale ones on the way.
+        """
         self.check_open()
-        while self._idle:
-            link = self._idle.pop()
-            if not link.broken and time.monotonic() - link.used < min(_STALE, self.idle / 2):
+        while self._unused:
+            link = self._unused.pop()
+            if not link.is_broken and time.monotonic() - link.used_at < min(_MAX_REUSE_SECONDS, self.wait_timeout / 2):
                 return link
             link.close()
         return None
 
-    def give(self, link: Link) -> None:
-        """Take a connection back. One with an open transaction is abandoned. May be called again."""
-        if link not in self._taken:
+    def release(self, link: Link) -> None:
+        """Take a connection back. May be called again.
+
+        A broken connection, or one with an open transaction, is closed, and the reaper ends its session on the server.
+        """
+        if link not in self._in_use:
             return
-        self._taken.remove(link)
-        self._room.release()
-        self.pace.failing = link.broken
-        if link.broken or link.in_transaction:
+        self._in_use.remove(link)
+        self._capacity.release()
+        self.pace.is_failing = link.is_broken
+        if link.is_broken or link.in_transaction:
             link.close()
             self._login.abandon(link.token)
         else:
-            self._idle.append(link)
+            self._unused.append(link)
 
     def close(self) -> None:
         """Close all connections, also those in use."""
         self._closed = True
-        for link in self._taken:
+        for link in self._in_use:
             link.abort()
         self.close_unused()
 
-    def unanswered(self, seconds: float) -> list[Link]:
-        """Return the connections that have waited so long for the answer to a short script."""
-        return [link for link in self._taken if time.monotonic() - link.asked > seconds]
+    def overdue_links(self, seconds: float) -> list[Link]:
+        """Return the connections that have waited longer than `seconds` for the reply to a short script."""
+        return [link for link in self._in_use if time.monotonic() - link.waiting_since > seconds]
 
     def close_unused(self) -> None:
         """Close the idle connections."""
-        while self._idle:
-            self._idle.pop().close()
+        while self._unused:
+            self._unused.pop().close()

@@ -1,7 +1,7 @@
-"""What streamfw uses of asyncmy and PyMySQL beyond their documents.
+"""The undocumented attributes of asyncmy and PyMySQL that streamfw uses. `PrivateParts` checks that they exist.
 
-asyncmy has an upper bound, and its names are on the path of each message. So `link` uses them directly, and
-`older_asyncmy` supplies them to the releases before 0.3.
+Our requirement for asyncmy has an upper bound, and these attributes are used for each message. So `link` uses them
+directly, and `older_asyncmy` supplies them to the releases before 0.3.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from asyncmy.version import __VERSION__
 
 from streamfw.brokerkit.private import PrivateParts
 
-from .older_asyncmy import connection_type, has_ended
+from .older_asyncmy import connection_type, has_stream_ended
 
 _IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
-_OF_ALL: Final = "_encoding _read_query_result _result next_result write_packet"
-_OF_RECENT: Final = {
-    "asyncmy:Connection()": f"{_OF_ALL} _last_text_meta _next_seq_id _proto _stream_broken _text_meta_cache _transport "
-    "_execute_text_cursor server_status",
+_NAMES_IN_ALL_RELEASES: Final = "_encoding _read_query_result _result next_result write_packet"
+_NAMES_IN_RECENT_RELEASES: Final = {
+    "asyncmy:Connection()": f"{_NAMES_IN_ALL_RELEASES} _last_text_meta _next_seq_id _proto _stream_broken "
+    "_text_meta_cache _transport _execute_text_cursor server_status",
     f"{__name__}:_new_protocol()": "_closed_waiter _read_waiter",
 }
 
@@ -31,7 +31,7 @@ ASYNCMY: Final = PrivateParts(
     "streamfw cannot use its connections",
     {
         "asyncmy.connection:MySQLResult": "affected_rows description has_next rows unbuffered_active",
-        **(_OF_RECENT if _IS_RECENT else {"asyncmy:Connection()": _OF_ALL}),
+        **(_NAMES_IN_RECENT_RELEASES if _IS_RECENT else {"asyncmy:Connection()": _NAMES_IN_ALL_RELEASES}),
     },
 )
 PYMYSQL: Final = PrivateParts(
@@ -43,6 +43,10 @@ PYMYSQL: Final = PrivateParts(
 
 
 def _new_protocol() -> object:
+    """Return an unconnected protocol object for `ASYNCMY` to inspect.
+
+    `_NAMES_IN_RECENT_RELEASES` names this function in a string.
+    """
     module: Any = asyncmy.connection
     return module._MySQLProtocol(SimpleNamespace(create_future=lambda: None))
 
@@ -51,7 +55,7 @@ def has_broken_stream(driver: Any) -> bool:
     """Return whether an ORM's connection is one of asyncmy that has noticed its end."""
     if not isinstance(driver, asyncmy.Connection):
         return False
-    return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_ended(driver)
+    return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_stream_ended(driver)
 
 
 def transport_of(driver: Any) -> asyncio.WriteTransport | None:

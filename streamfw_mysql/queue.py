@@ -23,7 +23,7 @@ class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def mistakes(self) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found = [] if self.lease is None else lease_mistakes(self.lease, "Queue(lease=")
+        mistakes = [] if self.lease is None else lease_mistakes(self.lease, "Queue(lease=")
         if self.form is not None and self.form not in get_args(Form):
-            found.append(f"Queue(form={self.form!r}): one of {', '.join(get_args(Form))} is needed")
-        return found
+            mistakes.append(f"Queue(form={self.form!r}): one of {', '.join(get_args(Form))} is needed")
+        return mistakes

@@ -1,4 +1,4 @@
-"""Publishing within the server's ``max_allowed_packet``."""
+"""Publishes into MySQL's queues within the server's ``max_allowed_packet``."""
 
 from __future__ import annotations
 
@@ -7,35 +7,39 @@ from typing import cast
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.sql.database import Dialect, Session
-from streamfw.brokerkit.sql.inserts import Inserts
-from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.errors import PublishError, TooLarge
 from streamfw.message import Outgoing
 
 from .session import MySqlSession
 
 
-class PacketQueues(Queues):
-    """See `Queues`. The server would end the session for a statement that is too long."""
+class PacketQueues(StandardTable):
+    """`StandardTable` that refuse a message whose statement would be too long, because the server would end the
+    session.
+    """
 
     def __init__(
-        self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None], inserts: Inserts
+        self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None], inserts: OwnInserts
     ) -> None:
         super().__init__(dialect, max_body, on_stored)
         self.inserts = inserts
 
-    async def _store(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        answers = await super()._store(session, messages)
-        if self.inserts and self.inserts.routes:  # or an error of these rows would be taken for that of the next
+    async def _store_standard(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Store the messages. With routes to own tables, send the deferred inserts at once."""
+        results = await super()._store_standard(session, messages)
+        if self.inserts and self.inserts.routes:  # or an error of these rows would be blamed on the next ones
             await cast(MySqlSession, session).flush()
-        return answers
+        return results
 
     def refusal(self, message: Outgoing) -> PublishError | None:
-        """See `Queues.refusal`."""
+        """See `StandardTable.refusal`."""
         if (error := super().refusal(message)) is not None:
             return error
+        # A character has up to 4 bytes.
         size = len(message.body) + 4 * (len(message.message_id) + len(message.key or ""))
         size += len(header_column.encode(message.headers) or b"")
-        if (why := self.dialect.size_refusal(size)) is None:
+        if (reason := self.dialect.size_refusal(size)) is None:
             return None
-        return TooLarge(why, name=message.name, message_id=message.message_id)
+        return TooLarge(reason, name=message.name, message_id=message.message_id)

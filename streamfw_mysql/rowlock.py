@@ -1,4 +1,7 @@
-"""The row lock form. See `streamfw.brokerkit.own_tables.locked`."""
+"""The row lock form on MySQL: a claim is an open transaction that locks its rows, instead of a lease in them.
+
+The rules that databases share are in `streamfw.brokerkit.own_tables.locked`. This module supplies the transactions.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,12 @@ from typing import Self, cast
 
 from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.source import Home
-from streamfw.brokerkit.leases.table import DONE, Ending
-from streamfw.brokerkit.own_tables.locked import LockedSource
-from streamfw.brokerkit.own_tables.rows import Spared, TableRow
+from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.leases.table import DONE, RowUpdate
+from streamfw.brokerkit.own_tables.locked import RowLockSource
+from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
 from streamfw.brokerkit.sql.database import Session
-from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.brokerkit.sql.units import SqlUnit
 from streamfw.contracts.store.transactions import Terms
@@ -22,39 +25,39 @@ from streamfw.outcome import Ack, Outcome
 
 from .database import MySqlDatabase
 from .settings import Form, Settings
-from .transaction import HandlerTransaction, LongTransaction, nothing
+from .transaction import HandlerTransaction, LongTransaction, no_work
 
 
-def locks_rows(subscription: Subscription, default: Form) -> bool:
+def uses_row_locks(subscription: Subscription, default: Form) -> bool:
     """Return whether a subscription has the row lock form. A shared commit or an ORM cannot take over a row lock."""
     return (getattr(subscription.source, "form", None) or default) == "rowlock" and not subscription.begins_apart
 
 
-def claims_of(subscription: Subscription, pool_size: int) -> int:
+def max_open_claims(subscription: Subscription, pool_size: int) -> int:
     """Return how many connections may hold locked rows. Without leases, a slow row keeps its claim, and the other
     workers need further ones."""
     if subscription.transactional:
         return subscription.workers
-    leases = getattr(subscription.source, "leased_until", True)
-    return 2 if leases else max(2, min(subscription.workers + 1, pool_size))
+    has_leases = getattr(subscription.source, "leased_until", True)
+    return 2 if has_leases else max(2, min(subscription.workers + 1, pool_size))
 
 
-class _Lock:
-    """See `Locking`."""
+class _ClaimTransaction:
+    """The transaction of one claim; see `ClaimTransaction`. `on_lost` is called if its connection is lost."""
 
-    def __init__(self, rows: SqlRows, transaction: LongTransaction, broke: Callable[[], None]) -> None:
+    def __init__(self, rows: SqlRows, transaction: LongTransaction, on_lost: Callable[[], None]) -> None:
         self._rows = rows
         self.transaction = transaction
-        self._broke = broke
-        self.entered = False
+        self._on_lost = on_lost
+        self.has_handler = False  # a handler has started in this transaction
 
-    async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         async def work(session: Session) -> list[TableRow]:
-            if await self._rows.advance(session):  # others may need those rows before this claim ends
-                await session.run(self.transaction.chain)
-            return await self._rows.select(session, want, inline, claim, spared)
+            if await self._rows.promote_due_rows(session):  # others may need those rows before this claim ends
+                await session.run(self.transaction.chain_sql)
+            return await self._rows.select(session, limit, max_inline_bytes, claim, skipped)
 
-        await self.transaction.connect(self._broke)
+        await self.transaction.connect(self._on_lost)
         rows = await self.transaction.run(work)
         if isinstance(self.transaction, HandlerTransaction):
             claim.until = math.inf
@@ -63,85 +66,95 @@ class _Lock:
         return rows
 
     async def ping(self) -> None:
-        await self.transaction.run(nothing, ("do 0",))
+        await self.transaction.run(no_work, ("do 0",))
 
-    async def commit(self, endings: Sequence[Ending[TableRow]], leased: Sequence[TableRow]) -> None:
+    async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
         async def work(session: Session) -> None:
-            if done := [one.row for one in endings if one.kind == DONE]:
-                await self._rows.finish_in(session, done)
-            if len(done) < len(endings):
-                await self._rows.write_in(session, [one for one in endings if one.kind != DONE])
+            if done := [update.row for update in updates if update.action == DONE]:
+                await self._rows.acknowledge_in(session, done)
+            if len(done) < len(updates):
+                await self._rows.write_in(session, [update for update in updates if update.action != DONE])
             if leased:
                 await self._rows.lease(session, leased, leased[0].claim)
 
         await self.transaction.commit(work, ())
 
-    async def drop(self) -> None:
+    async def discard(self) -> None:
         await self.transaction.close()
 
 
-class LockSource(LockedSource):
+class MySqlLockSource(RowLockSource):
     """One subscription in the row lock form. `lease`: seconds."""
 
     def __init__(
         self,
-        home: Home,
+        home: SourceOwner,
         database: MySqlDatabase,
-        queues: Queues,
+        queues: StandardTable,
         subscription: Subscription,
         rows: SqlRows,
         lease: float,
         settings: Settings,
     ) -> None:
-        before = ("start transaction",)
-        after = tuple[str, ...]()
-        if (idle := math.ceil(lease) + 1) > database.claims.idle:
-            before = (f"set wait_timeout = {idle}; {before[0]}",)
-            after = (f"set wait_timeout = {database.claims.idle}",)
+        opening = ("start transaction",)
+        closing = tuple[str, ...]()
+        if (idle_seconds := math.ceil(lease) + 1) > database.claim_pool.wait_timeout:
+            opening = (f"set wait_timeout = {idle_seconds}; {opening[0]}",)
+            closing = (f"set wait_timeout = {database.claim_pool.wait_timeout}",)
 
-        def begin(broke: Callable[[], None]) -> _Lock:
+        def new_claim(on_lost: Callable[[], None]) -> _ClaimTransaction:
             if subscription.transactional:
-                return _Lock(rows, database.transaction(Terms()), broke)
-            return _Lock(rows, LongTransaction(database.claims, before, after), broke)
+                return _ClaimTransaction(rows, database.transaction(Terms()), on_lost)
+            return _ClaimTransaction(rows, LongTransaction(database.claim_pool, opening, closing), on_lost)
 
-        most = claims_of(subscription, settings.pool_size)
+        max_claims = max_open_claims(subscription, settings.pool_size)
         poll = settings.poll
-        super().__init__(home, subscription, rows.layout.table, rows, lease, poll, queues.max_body, begin, most)
+        super().__init__(
+            home, subscription, rows.layout.table, rows, lease, poll, queues.max_body, new_claim, max_claims
+        )
         self.rows = rows
-        self.store = (home, database, queues)
+        self.store = (home, database, queues)  # the arguments of `SqlUnit`
 
-    def _spared(self) -> Spared:
-        """A snapshot does not show which rows our own claims have locked."""
-        ours = [row_id for lock in self._locks.values() for row_id in (*lock.rows, *[e.row.id for e in lock.endings])]
-        return {**dict.fromkeys(ours), **super()._spared()}
+    def _rows_to_skip(self) -> SkippedRows:
+        """Also skip the rows that our own claims have locked, because a snapshot does not show those locks."""
+        locked_ids = [
+            row_id
+            for lock in self._claims.values()
+            for row_id in (*lock.rows, *[update.row.id for update in lock.updates])
+        ]
+        return {**dict.fromkeys(locked_ids), **super()._rows_to_skip()}
 
     def transaction(self, deliveries: Sequence[Delivery]) -> SqlUnit:
         """See `Source.transaction`. The handler runs in the transaction that locks its rows."""
         self._check_open()
-        return _InLock(self, cast("Sequence[TableRow]", deliveries))
+        return _RowLockUnit(self, cast("Sequence[TableRow]", deliveries))
 
 
-class _InLock(SqlUnit):
-    """After a failure, the rows stay locked until their outcome is written. So no claim gets them before a pause."""
+class _RowLockUnit(SqlUnit):
+    """A handler's unit of work inside the transaction that locks its rows.
+
+    After a failure, the rows stay locked until their outcome is written. So no claim gets them before their retry delay
+    is stored.
+    """
 
     open: HandlerTransaction
 
-    def __init__(self, source: LockSource, rows: Sequence[TableRow]) -> None:
+    def __init__(self, source: MySqlLockSource, rows: Sequence[TableRow]) -> None:
         super().__init__(*source.store)
-        lock = source.lock_of(rows[0])
-        if lock is None or not lock.open or (locking := cast(_Lock, lock.locking)).entered:
+        lock = source.claim_of(rows[0])
+        if lock is None or not lock.is_open or (locking := cast(_ClaimTransaction, lock.transaction)).has_handler:
             source.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
         self._source = source
         self._rows = rows
         self._lock = lock
-        locking.entered = True
+        locking.has_handler = True
         self.open = cast(HandlerTransaction, locking.transaction)
         self._ids = [row.id for row in rows]
-        self._ended = False
+        self._is_ended = False
 
     async def __aenter__(self) -> Self:
-        self._source.out.held.update(self._ids)
+        self._source.in_flight.locked_ids.update(self._ids)
         try:
             await self.open.begin(None)
         except BaseException:
@@ -151,30 +164,32 @@ class _InLock(SqlUnit):
         self.watch = self.open.watch
         return self
 
-    async def _finished(self, session: Session) -> None:
-        await self._source.rows.finish_in(session, self._rows)
+    async def _finish_rows(self, session: Session) -> None:
+        await self._source.rows.acknowledge_in(session, self._rows)
 
     async def _commit(self) -> None:
-        await self.open.commit(self._finished)
-        self._ended = True
-        self._source.settled([row_id for row_id in self._ids if self._lock.rows.pop(row_id, None)])
-        await self._source.end_unwritten(self._lock)
+        await self.open.commit(self._finish_rows)
+        self._is_ended = True
+        self._source.record_committed([row_id for row_id in self._ids if self._lock.rows.pop(row_id, None)])
+        await self._source.end_without_commit(self._lock)
 
     async def _close(self) -> None:
-        self._over = True
-        ended = self._ended
-        self._ended = True
+        """Undo the handler's writes unless they are committed. The rows stay locked if the transaction survives."""
+        self._is_over = True
+        was_ended = self._is_ended
+        self._is_ended = True
         try:
-            if not ended:
+            if not was_ended:
                 await self.open.undo()
         except BrokerRefused:
-            pass  # the transaction has ended in the handler. The claim still takes the outcome, and writes it apart
+            # The transaction has ended in the handler. The claim still takes the outcome, and writes it separately.
+            pass
         except BaseException as error:
-            await self._source.end_unwritten(self._lock)
+            await self._source.end_without_commit(self._lock)
             if not isinstance(error, BrokerError):
                 raise
         finally:
-            self._source.out.held.difference_update(self._ids)
+            self._source.in_flight.locked_ids.difference_update(self._ids)
 
     async def finish(self, outcome: Outcome) -> None:
         await super().finish(outcome)

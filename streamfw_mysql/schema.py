@@ -12,25 +12,26 @@ from streamfw.brokerkit.sql.migrations import Migrations
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .database import MySqlDatabase
-from .errors import number
+from .errors import error_number
 
 MIGRATIONS: Final = Migrations(files("streamfw_mysql") / "migrations")
-_DONE_BEFORE: Final = (1060, 1061, 1062)  # the column, the index or the row exists
-_PATIENCE: Final = 120  # seconds
-_TABLES: Final = """select table_name, engine from information_schema.tables
+_ALREADY_EXISTS: Final = (1060, 1061, 1062)  # the column, the index or the row exists
+_TIMEOUT_SECONDS: Final = 120  # for each step, and for the wait for another process
+_SELECT_TABLES: Final = """select table_name, engine from information_schema.tables
 where table_schema = database() and left(table_name, 9) = 'streamfw_'"""
-_EXTENDED: Final = ", ".join(f"'{table}'" for table in MIGRATIONS.extended)
-_OF_EXTENDED: Final = f"""select index_name from information_schema.statistics
-where table_schema = database() and table_name in ({_EXTENDED})
+# Tables that later migrations extend.
+_EXTENDED_TABLES: Final = ", ".join(f"'{table}'" for table in MIGRATIONS.extended)
+_SELECT_INDEXES_AND_COLUMNS: Final = f"""select index_name from information_schema.statistics
+where table_schema = database() and table_name in ({_EXTENDED_TABLES})
 union select concat(table_name, '.', column_name) from information_schema.columns
-where table_schema = database() and table_name in ({_EXTENDED})"""
+where table_schema = database() and table_name in ({_EXTENDED_TABLES})"""
 
 
 async def missing_steps(database: MySqlDatabase) -> Sequence[str]:
     """Return the statements that the database lacks. Raises `BrokerRefused` if its tables cannot be used."""
 
     async def work(session: Session) -> Sequence[str]:
-        engines = {row[0]: row[1] for row in await session.rows(_TABLES)}
+        engines = {row[0]: row[1] for row in await session.rows(_SELECT_TABLES)}
         for name, engine in engines.items():
             if engine != "InnoDB" and name in MIGRATIONS.tables:
                 raise BrokerRefused(f"MySQL: {name} has no transactions: run `alter table {name} engine=InnoDB`")
@@ -39,30 +40,31 @@ async def missing_steps(database: MySqlDatabase) -> Sequence[str]:
             await check_format(session)
         existing = set(engines)
         if engines:
-            existing.update(row[0] for row in await session.rows(_OF_EXTENDED))
+            existing.update(row[0] for row in await session.rows(_SELECT_INDEXES_AND_COLUMNS))
         collation = database.dialect.collation
         return [sql.replace("{collation}", collation) for sql in MIGRATIONS.missing(existing, has_format)]
 
     return await database.read(work)
 
 
-async def migrated(database: MySqlDatabase) -> Sequence[str]:
+async def apply_migrations(database: MySqlDatabase) -> Sequence[str]:
     """Update the tables, and return the statements. DDL is not transactional, so each step can be repeated, and the
     last one stores the format."""
     if not await missing_steps(database):
         return ()
-    link = await database.login.connect(f"wait_timeout = {_PATIENCE}")
+    link = await database.login.connect(f"wait_timeout = {_TIMEOUT_SECONDS}")
     doing = "creating the tables of streamfw"
     try:
-        turn = f"select get_lock(concat('streamfw ', crc32(database())), {_PATIENCE})"
-        if (await link.run(turn, doing, _PATIENCE + 10))[0].rows[0][0] != 1:
-            raise BrokerUnavailable(f"MySQL: {doing}: another process has not finished it within {_PATIENCE} s")
+        # One process migrates at a time.
+        take_lock = f"select get_lock(concat('streamfw ', crc32(database())), {_TIMEOUT_SECONDS})"
+        if (await link.run(take_lock, doing, _TIMEOUT_SECONDS + 10))[0].rows[0][0] != 1:
+            raise BrokerUnavailable(f"MySQL: {doing}: another process has not finished it within {_TIMEOUT_SECONDS} s")
         steps = await missing_steps(database)
         for step in steps:
             try:
-                await link.run(step, doing, _PATIENCE)
+                await link.run(step, doing, _TIMEOUT_SECONDS)
             except BrokerRefused as error:
-                if number(error) not in _DONE_BEFORE:
+                if error_number(error) not in _ALREADY_EXISTS:
                     raise
         return steps
     finally:

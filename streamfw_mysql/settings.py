@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal, TypeAlias
 from urllib.parse import quote
 
-from streamfw.brokerkit.leases.rows import LONGEST, SHORTEST
+from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
@@ -53,23 +53,23 @@ class Settings(_Options, frozen=True, kw_only=True):
 
     @property
     def tls(self) -> SslMode:
-        """The mode of TLS that applies."""
+        """The TLS mode in effect: `ssl_mode`, or the default that follows from the other options."""
         if self.ssl_mode is not None:
             return "verify_ca" if self.ssl_mode == "required" and self.ca else self.ssl_mode  # as MySQL's own client
         return "verify_identity" if self.ca or self.cert else "disabled" if self.unix_socket else "preferred"
 
     @property
     def address(self) -> str:
-        """The database without credentials and options."""
+        """The database's URL without credentials and options."""
         return address("mysql", self.hosts, quote(self.database, safe=""))
 
     def __post_init__(self) -> None:
         refuse(_mistakes(self))
 
 
-_FORM: Final = "mysql://user:password@host:port/database"
+_URL_FORMAT: Final = "mysql://user:password@host:port/database"
 _RANGES: Final[Mapping[str, tuple[float, float]]] = {
-    "lease": (SHORTEST, LONGEST),
+    "lease": (MIN_LEASE_SECONDS, MAX_LEASE_SECONDS),
     "pool_size": (1, 1000),
     "max_body": (1, 500 * 1024 * 1024),  # a packet has at most 1 GiB, and a body needs twice its size there
     "poll": (0.01, 60),
@@ -78,25 +78,30 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
 }
 
 
-def _mistakes(s: Settings) -> Iterable[str]:
-    if len(s.hosts) > 1:
+def _mistakes(settings: Settings) -> Iterable[str]:
+    if len(settings.hosts) > 1:
         yield "url: one host is needed: for a failover, name a proxy or a DNS record that leads to the primary"
-    if not s.username or not s.database:
-        yield f"url: no {'database' if s.username else 'user'}; {_FORM} is needed"
-    if (s.cert is None) != (s.key is None):
+    if not settings.username or not settings.database:
+        yield f"url: no {'database' if settings.username else 'user'}; {_URL_FORMAT} is needed"
+    if (settings.cert is None) != (settings.key is None):
         yield "cert= and key=: our certificate and its key come together"
-    elif (s.ca or s.cert) and s.tls in ("disabled", "preferred"):
-        yield f"ca=, cert= and key= need TLS, which ssl_mode={s.tls!r} does not ensure: write ssl_mode=verify_identity"
-    elif s.ca or s.cert:
+    elif (settings.ca or settings.cert) and settings.tls in ("disabled", "preferred"):
+        yield (
+            f"ca=, cert= and key= need TLS, which ssl_mode={settings.tls!r} does not ensure: write "
+            "ssl_mode=verify_identity"
+        )
+    elif settings.ca or settings.cert:
         try:
-            tls_context(s.ca, s.cert, s.key)
+            tls_context(settings.ca, settings.cert, settings.key)
         except ValueError as error:
             yield str(error)
-    yield from range_mistakes(s, _RANGES, ("pool_size", "max_body"))
+    yield from range_mistakes(settings, _RANGES, ("pool_size", "max_body"))
 
 
-_READER: Final = UrlReader(_Options, ports={"mysql": 3306, "mariadb": 3306}, secure="", form=_FORM, path="database")
-_SUFFIX: Final = re.compile(rf"^(mysql|mariadb)\+(?:{'|'.join(DRIVERS)})://")
+_URL_READER: Final = UrlReader(
+    _Options, ports={"mysql": 3306, "mariadb": 3306}, secure="", form=_URL_FORMAT, path="database"
+)
+_DRIVER_SUFFIX: Final = re.compile(rf"^(mysql|mariadb)\+(?:{'|'.join(DRIVERS)})://")
 # The spellings of MySQL's own client, SQLAlchemy and hosting providers.
 _SPELLINGS: Final = (
     (r"ssl[-_]?mode=", "ssl_mode="),
@@ -107,26 +112,27 @@ _SPELLINGS: Final = (
 )
 
 
-def _respelt(parameter: str) -> str:
-    for pattern, ours in _SPELLINGS:
-        parameter = re.sub(f"^{pattern}", ours, parameter, flags=re.IGNORECASE)
+def _normalize_parameter(parameter: str) -> str:
+    """Return a ``name=value`` of the URL's query in our spelling."""
+    for pattern, replacement in _SPELLINGS:
+        parameter = re.sub(f"^{pattern}", replacement, parameter, flags=re.IGNORECASE)
     if parameter.startswith("tls="):
         raise ValueError("url: tls= is written as ssl_mode=required, verify_ca or verify_identity")
     return parameter
 
 
-def parsed(url: str, **options: Any) -> Settings:
+def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options. Options that are None count as not given. If an option is in the URL's
     query and in the arguments, the argument wins.
 
     Raises `ValueError`, which names the option but never shows what may be a password.
     """
-    place, mark, query = _SUFFIX.sub(r"\1://", clean_url(url)).partition("?")
+    base_url, separator, query = _DRIVER_SUFFIX.sub(r"\1://", clean_url(url)).partition("?")
     if options.get("unix_socket") or re.search("(^|&)unix_socket=", query):
-        place = re.sub(r"@(?=/[^@/]*$)", "@localhost", place)  # SQLAlchemy's URLs have no host then
-    given = options.get("password") is not None or options.get("password_file") is not None
-    if not given and re.match(r"\w+://[^:]*@", place) and not re.search("(^|&)password(_file)?=", query):
+        base_url = re.sub(r"@(?=/[^@/]*$)", "@localhost", base_url)  # SQLAlchemy's URLs have no host then
+    has_password = options.get("password") is not None or options.get("password_file") is not None
+    if not has_password and re.match(r"\w+://[^:]*@", base_url) and not re.search("(^|&)password(_file)?=", query):
         options["password"] = ""  # an account may have none
-    values = _READER.read(place + mark + "&".join(map(_respelt, query.split("&"))), options)
+    values = _URL_READER.read(base_url + separator + "&".join(map(_normalize_parameter, query.split("&"))), options)
     del values["tls"]
     return Settings(secret=Secret(values.get("password") or None, values.get("password_file")), **values)

@@ -1,9 +1,9 @@
 """Transactions that stay open while handlers run.
 
 MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL or ``BEGIN`` commit it. Later
-statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler has one, which is
-committed in one phase, unless the option `xa` is off. A handler's part also begins with a savepoint, and its message is
-not finished without that.
+statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler runs in an XA
+transaction, which is committed in one phase, unless the option `xa` is off. A handler's part also begins with a
+savepoint, and its message is not finished without that.
 """
 
 from __future__ import annotations
@@ -25,168 +25,191 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .drivers import LentLink
-from .errors import DRIVER_ERRORS, KILLED, READ_ONLY, Lost, number, takes_no_writes
-from .handle import Handle
+from .errors import DRIVER_ERRORS, KILLED, READ_ONLY_ERRORS, Lost, error_number, is_read_only_error
+from .handle import ConnectionProxy
 from .handler_sessions import HandlerSessions
 from .link import Link, new_token
-from .pool import Pool
-from .session import USUAL, MySqlSession, checks_snapshots
+from .pool import LinkPool
+from .session import REQUIRED_VARIABLES, MySqlSession, has_snapshot_isolation
 
 T = TypeVar("T")
-UTC: Final = "time_zone = '+00:00'"
-_TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
-_FROM_UTC: Final = "set time_zone = @streamfw_zone"
-_LENT: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
-IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
-_OF_MARIADB: Final = ("idle_transaction_timeout", "idle_readonly_transaction_timeout", "idle_write_transaction_timeout")
-_LIMITS: Final = ("wait_timeout", *_OF_MARIADB)
+UTC_ZONE: Final = "time_zone = '+00:00'"
+_SWITCH_TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC_ZONE}"
+_RESTORE_ZONE: Final = "set time_zone = @streamfw_zone"
+_SAVED_VARIABLES: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
+DATABASE_IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
+_MARIADB_LIMITS: Final = (
+    "idle_transaction_timeout",
+    "idle_readonly_transaction_timeout",
+    "idle_write_transaction_timeout",
+)
+_IDLE_LIMITS: Final = ("wait_timeout", *_MARIADB_LIMITS)
 # A proxy answers a plain connection_id() itself.
-_SESSION: Final = f"""select connection_id() + 0, substring_index(user(), '@', 1),
-  @@wait_timeout /*M! , @@{", @@".join(_OF_MARIADB)} */"""
-_ENDED: Final = (1305, 1399, 1402, 1614)  # no savepoint; refused in an XA transaction; that was rolled back
-_DETACHED_XA: Final = 4091
+_SELECT_SESSION: Final = f"""select connection_id() + 0, substring_index(user(), '@', 1),
+  @@wait_timeout /*M! , @@{", @@".join(_MARIADB_LIMITS)} */"""
+_ENDED_ERRORS: Final = (1305, 1399, 1402, 1614)  # no such savepoint; refused in an XA transaction; XA was rolled back
+_ER_XA_TEMP_TABLE: Final = 4091
 _NO_TEMPORARY_TABLES: Final = (
     "MySQL: the server refuses temporary tables in a handler's XA transaction: give the user the right "
     "session_variables_admin and restart the app, or set xa_detach_on_prepare=off on the server"
 )
-_NOT_YOURS: Final = (
+_ENDED_IN_HANDLER: Final = (
     "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
     "roll back or run DDL in it, and let the error of a deadlock leave the handler"
 )
-_MAY_BE_MARKED: Final = (
+_WITHOUT_XA_WARNING: Final = (
     ". Without XA, DDL or a commit stores the earlier writes and an inbox's mark. That inbox then skips the retry, so "
     "the later writes are lost"
 )
-_OF_OWNER: Final = ("begin", "commit", "rollback", "autocommit")  # methods of the driver
+# Of the driver; without XA, the server would not refuse them.
+_FORBIDDEN_METHODS: Final = ("begin", "commit", "rollback", "autocommit")
 _CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
 
 
 @cache
-def around_ours(snapshots: bool) -> tuple[str, str]:
-    """Return the statements before and after ours, on a connection that another program has set up. `snapshots`: also
-    turn ``innodb_snapshot_isolation`` off."""
-    switch = ["innodb_snapshot_isolation"] * snapshots
-    saved = [f"@streamfw_{name} = @@{name}" for name in (*_LENT, *switch)]
-    restored = [f"{name} = @streamfw_{name}" for name in (*_LENT, *switch)]
-    ours = [UTC, USUAL, *[f"{name} = off" for name in switch]]
-    return f"set {', '.join([*saved, *ours])}", f"set {', '.join(restored)}"
+def switch_statements(has_snapshots: bool) -> tuple[str, str]:
+    """Return one statement that saves the session's variables and sets ours, and one that restores them.
+
+    They surround our statements on a connection that another program has set up. `has_snapshots`: also turn
+    ``innodb_snapshot_isolation`` off.
+    """
+    snapshot_variable = ["innodb_snapshot_isolation"] * has_snapshots
+    saved = [f"@streamfw_{name} = @@{name}" for name in (*_SAVED_VARIABLES, *snapshot_variable)]
+    restored = [f"{name} = @streamfw_{name}" for name in (*_SAVED_VARIABLES, *snapshot_variable)]
+    assignments = [UTC_ZONE, REQUIRED_VARIABLES, *[f"{name} = off" for name in snapshot_variable]]
+    return f"set {', '.join([*saved, *assignments])}", f"set {', '.join(restored)}"
 
 
 class LongTransaction:
-    """A transaction on one connection of `pool`. `before`, `after`: the first and the last statements."""
+    """A transaction on one connection of `pool` that stays open over several calls of `run`.
 
-    _commit: tuple[str, ...] = ("commit",)
-    _rollback: tuple[str, ...] = ("rollback",)
-    chain = "commit and chain"
+    The statements `opening` begin it, and are sent with the first work. The statements `closing` follow its commit.
+    """
 
-    def __init__(self, pool: Pool, before: tuple[str, ...], after: tuple[str, ...] = ()) -> None:
+    _commit_sql: tuple[str, ...] = ("commit",)
+    _rollback_sql: tuple[str, ...] = ("rollback",)
+    chain_sql = "commit and chain"  # commits, and begins the next transaction at once
+
+    def __init__(self, pool: LinkPool, opening: tuple[str, ...], closing: tuple[str, ...] = ()) -> None:
         self._pool = pool
-        self._before = before
-        self._after = after
-        self._link: Link | LentLink | None = None
-        self._turn = asyncio.Lock()
-        self._on_end: Callable[[object], None] | None = None
-        self._committed = False
-        self._failed: BrokerError | None = None
-        self._around: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
+        self._opening = opening  # emptied once they are sent
+        self._closing = closing
+        self._link: Link | LentLink | None = None  # None before `connect` and after `close`
+        self._run_lock = asyncio.Lock()  # held while our own work runs
+        self._on_link_closed: Callable[[object], None] | None = None
+        self._is_committed = False
+        self._error: BrokerError | None = None  # of the first work that failed
+        # The statements before and after each work, which switch the session's variables.
+        self._surrounding_sql: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
 
-    async def connect(self, broke: Callable[[], None] | None = None) -> Link:
-        """Take the connection. `broke` is called if it ends before `close`."""
-        link = await self._pool.take()
+    async def connect(self, on_lost: Callable[[], None] | None = None) -> Link:
+        """Acquire the connection. `on_lost` is called if it ends before `close`."""
+        link = await self._pool.acquire()
         self._link = link
-        if broke is not None:
-            self._on_end = lambda _: broke()
-            link.ended.add_done_callback(self._on_end)
+        if on_lost is not None:
+            self._on_link_closed = lambda _: on_lost()
+            link.closed_future.add_done_callback(self._on_link_closed)
         return link
 
     async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
-        """Run work between statements. After an error, a part of it may have happened, so all later work fails."""
-        async with self._turn:
-            if self._link is None or self._failed is not None:
-                raise self._failed or BrokerUnavailable("MySQL: the transaction has ended")
-            session = MySqlSession(self._link.send, *self._before, *first, *self._around[0])
-            self._before = ()
+        """Run work between the statements `first` and `last`.
+
+        After an error, a part of the work may have happened, so all later work fails.
+        """
+        async with self._run_lock:
+            if self._link is None or self._error is not None:
+                raise self._error or BrokerUnavailable("MySQL: the transaction has ended")
+            session = MySqlSession(self._link.send, *self._opening, *first, *self._surrounding_sql[0])
+            self._opening = ()
             try:
                 result = await work(session)
-                self._answer = await session.flush(*self._around[1], *last)
+                self._last_result = await session.flush(*self._surrounding_sql[1], *last)
             except BaseException as error:
-                self._failed = error if isinstance(error, BrokerError) else BrokerUnavailable(f"MySQL: {error!r}")
+                self._error = error if isinstance(error, BrokerError) else BrokerUnavailable(f"MySQL: {error!r}")
                 raise
             return result
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ()) -> None:
         """Run `last`, and commit."""
-        await self.run(last or nothing, first, (*self._commit, *self._after))
-        self._committed = True
+        await self.run(last or no_work, first, (*self._commit_sql, *self._closing))
+        self._is_committed = True
 
     async def close(self) -> None:
-        """Roll back unless it is committed, and give the connection back. May be called again."""
+        """Roll back unless it is committed, and release the connection. May be called again."""
         link = self._link
         self._link = None
         if link is None:
             return
-        if self._on_end is not None and isinstance(link, Link):
-            link.ended.remove_done_callback(self._on_end)
+        if self._on_link_closed is not None and isinstance(link, Link):
+            link.closed_future.remove_done_callback(self._on_link_closed)
         try:
-            if self._turn.locked() or (not self._committed and (self._after or self._failed)):
+            if self._run_lock.locked() or (not self._is_committed and (self._closing or self._error)):
                 link.abort()  # a statement is under way, or the session may keep our variables
-            elif not self._committed:
-                await link.send(self._rollback)
+            elif not self._is_committed:
+                await link.send(self._rollback_sql)
         except BrokerError:
             link.abort()
         finally:
             if isinstance(link, Link):
-                self._pool.give(link)
+                self._pool.release(link)
 
 
 class HandlerTransaction(LongTransaction):
-    """See `OpenTransaction`. The handler has the server's time zone, and our statements have UTC."""
+    """The `OpenTransaction` in which a handler runs, on a connection of ours or on one that an ORM's `lender` lends.
 
-    connection: object = None
+    The handler has the server's time zone, and our statements have UTC.
+    """
+
+    connection: object = None  # what the handler gets
     loan: Loan | None = None
 
     def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
-        super().__init__(handlers.pool, (handlers.setup,))
+        super().__init__(handlers.pool, (handlers.setup_sql,))
         self._handlers = handlers
         self._lender = lender
-        self.watch = StatementWatch()
-        self._internal = internal
-        self._session: Sequence[Any] = ()
-        self._began = time.monotonic()
-        self._token = new_token()
+        self.watch = StatementWatch()  # sees the handler's statements
+        self._is_internal = internal
+        self._session_row: Sequence[Any] = ()  # of `_SELECT_SESSION`: the session's id, its user and its idle limits
+        self._began_at = time.monotonic()  # monotonic time
+        self._token = new_token()  # names the XA transaction, and the lock by which `reaper` finds the session
         if handlers.has_xa:
-            name = f"'{self._token}'"
-            self._before += (f"xa start {name}",)
-            self._commit = f"xa end {name}", f"xa commit {name} one phase"
-            self._rollback = f"xa end {name}", f"xa rollback {name}"
-            self.chain = ";".join([*self._commit, self._before[-1]])
+            xid = f"'{self._token}'"
+            self._opening += (f"xa start {xid}",)  # sent with the first work
+            self._commit_sql = f"xa end {xid}", f"xa commit {xid} one phase"  # instead of a plain commit
+            self._rollback_sql = f"xa end {xid}", f"xa rollback {xid}"  # instead of a plain rollback
+            self.chain_sql = ";".join([*self._commit_sql, self._opening[-1]])
         if handlers.login.has_tokens:
-            self._hold_locks(f"'{self._token}'", handlers.reaper.mark())
+            self._add_named_locks(f"'{self._token}'", handlers.reaper.mark_sql())
         if lender is not None:
-            to_ours, from_ours = around_ours(checks_snapshots(handlers.login.version))
-            self._around = (to_ours,), (from_ours,)
+            set_variables, restore_variables = switch_statements(has_snapshot_isolation(handlers.login.version))
+            self._surrounding_sql = (set_variables,), (restore_variables,)
         elif not handlers.login.in_utc:
-            self._around = (_TO_UTC,), (_FROM_UTC,)
+            self._surrounding_sql = (_SWITCH_TO_UTC,), (_RESTORE_ZONE,)
 
-    def _hold_locks(self, token: str, mark: str) -> None:
-        """See `reaper`. Named locks outlast a transaction, and an ORM may use the session for something else next."""
-        setup, *start = self._before
-        self._before = (f"{setup}, @streamfw_locks = get_lock({token}, 0) + get_lock({mark}, 0)", *start)
+    def _add_named_locks(self, token: str, mark: str) -> None:
+        """Make the transaction take the named locks that `reaper` needs, and release them at its end.
+
+        Named locks outlast a transaction, and an ORM may use the session for something else next.
+        """
+        setup, *start = self._opening
+        self._opening = (f"{setup}, @streamfw_locks = get_lock({token}, 0) + get_lock({mark}, 0)", *start)
         release = f"do release_lock({token}), release_lock({mark})"
-        self._commit += (release,)
-        self._rollback += (release,)
-        self._handlers.reaper.leased.add(self._token)
+        self._commit_sql += (release,)
+        self._rollback_sql += (release,)
+        self._handlers.reaper.leased_tokens.add(self._token)
 
-    async def connect(self, broke: Callable[[], None] | None = None) -> Link:
-        """See `LongTransaction.connect`."""
-        link = await super().connect(broke)
-        self.connection = Handle(link.driver, self.watch.refuse_if_over)
+    async def connect(self, on_lost: Callable[[], None] | None = None) -> Link:
+        """Acquire the connection, and create the handler's proxy for it; see `LongTransaction.connect`."""
+        link = await super().connect(on_lost)
+        self.connection = ConnectionProxy(link.driver, self.watch.refuse_if_over)
         return link
 
     def _orm_watch(self) -> OrmWatch:
+        """Return a context that aborts the ORM's connection if the server becomes unresponsive meanwhile."""
         return OrmWatch(self._handlers.silence, lambda driver: LentLink(driver, self._handlers.timeout).abort())
 
     async def _borrow(self, lender: Lender) -> None:
+        """Borrow the ORM's connection. At an ORM's first loan, check that it leads to the broker's database."""
         with self._orm_watch():
             loan = await lender.lend(self._handlers)
             self.loan = loan
@@ -197,108 +220,137 @@ class HandlerTransaction(LongTransaction):
         self.connection = loan.driver
         self.watch = loan.watch
         link.report_waits(self.watch)
-        if lender not in self._handlers.lenders:
-            own = await self._handlers.rows(f"select {IDENTITY}")
-            if (await link.send([f"select {IDENTITY}"])).rows[0][0] != own[0][0]:
+        if lender not in self._handlers.verified_lenders:
+            broker_rows = await self._handlers.rows(f"select {DATABASE_IDENTITY}")
+            if (await link.send([f"select {DATABASE_IDENTITY}"])).rows[0][0] != broker_rows[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
-            self._handlers.lenders.add(lender)
+            self._handlers.verified_lenders.add(lender)
         # XA cannot continue what a listener of the engine has begun.
-        self._before = (*["commit"] * link.in_transaction, *self._before)
+        self._opening = (*["commit"] * link.in_transaction, *self._opening)
 
     async def begin(self, first: Work[None] | None) -> None:
-        """See `OpenTransaction.begin`. It may continue the transaction of a claim."""
+        """Begin, set the savepoint and run `first`; see `OpenTransaction.begin`.
+
+        It may continue a claim's transaction.
+        """
         if self._lender is not None:
             await self._borrow(self._lender)
         elif self._link is None:
             await self.connect()
-        self._began = time.monotonic()
+        self._began_at = time.monotonic()
         if self._handlers.read_only:
-            await self.run(nothing, ("delete from streamfw_message where false",))
+            # Fails as long as the server is read-only.
+            await self.run(no_work, ("delete from streamfw_message where false",))
             self._handlers.read_only = False
-        await self.run(first or nothing, ("savepoint streamfw",), (_SESSION,))
-        self._session = self._answer.rows[0]
-        self._handlers.silence.add(self.watch, self._probe)
+        await self.run(first or no_work, ("savepoint streamfw",), (_SELECT_SESSION,))
+        self._session_row = self._last_result.rows[0]
+        self._handlers.silence.add(self.watch, self._abort_if_unresponsive)
         if isinstance(self._link, Link):
             driver = self._link.driver
-            vars(driver)["query"] = partial(self._query, driver)
+            # An attribute of the instance hides the method until `close`.
+            vars(driver)["query"] = partial(self._watched_query, driver)
             if not self._handlers.has_xa:
-                vars(driver).update(dict.fromkeys(_OF_OWNER, _refuse))
+                vars(driver).update(dict.fromkeys(_FORBIDDEN_METHODS, _refuse_transaction_control))
 
-    def locks(self, file: str) -> bool:
+    def holds_write_lock(self, file: str) -> bool:
         """See `OpenTransaction.locks`."""
         return False
 
-    def _take_back(self) -> None:
+    def _revoke_connection(self) -> None:
+        """End the handler's access to the connection and to its cursors."""
         self.watch.end()
-        if isinstance(self.connection, Handle):
+        if isinstance(self.connection, ConnectionProxy):
             self.connection.close_cursors()
 
-    async def _query(self, driver: asyncmy.Connection, sql: str | bytes, unbuffered: bool = False) -> object:
-        """Every statement of a cursor passes here. Ours are bytes, and so are those of ``executemany``."""
+    async def _watched_query(self, driver: asyncmy.Connection, sql: str | bytes, unbuffered: bool = False) -> object:
+        """Replace the driver's ``query``, so that `watch` sees every statement of the handler's cursors.
+
+        Our own statements are bytes, and so are those of ``executemany``.
+        """
         query = partial(type(driver).query, driver)
         if not isinstance(sql, str):
-            with nullcontext() if self._turn.locked() else self.watch.statement():
+            with nullcontext() if self._run_lock.locked() else self.watch.statement():
                 return await query(sql, unbuffered)
         with self.watch.statement(sql):
             return await query(self.watch.cleaned(sql), unbuffered)
 
-    async def _probe(self, still_waits: Callable[[], bool]) -> None:
-        """See `SilenceCheck`. The sessions of other users are not listed."""
+    async def _abort_if_unresponsive(self, still_waits: Callable[[], bool]) -> None:
+        """Abort the connection if the handler waits for a reply although its session is idle or gone; see
+        `SilenceCheck`.
+
+        The server does not list the sessions of other users, so the check counts only if both users are the same.
+        """
         sql = "select substring_index(user(), '@', 1), (select command = 'Sleep' and time >= ? "
         sql += "from information_schema.processlist where id = ?)"
-        session, user = self._session[:2]
-        ((asking, idle),) = await self._handlers.rows(sql, [int(self._handlers.timeout / 2), session])
-        if asking == user and idle != 0 and still_waits() and (link := self._link) is not None:
+        session_id, user = self._session_row[:2]
+        ((probe_user, is_idle),) = await self._handlers.rows(sql, [int(self._handlers.timeout / 2), session_id])
+        if probe_user == user and is_idle != 0 and still_waits() and (link := self._link) is not None:
             link.abort()
 
-    def _limit_reached(self) -> BrokerError | None:
-        """Explain a lost connection. MySQL has only the first of the limits."""
-        if self._link is None or not self._link.broken:
-            return None
-        limits = dict(zip(_LIMITS, self._session[2:], strict=False))
-        return limit_reached("MySQL", limits, self._began, self._internal)
+    def _idle_limit_error(self) -> BrokerError | None:
+        """Return an error if an idle limit of the server explains the lost connection.
 
-    def explained(self, error: BaseException) -> BrokerError | None:
-        """See `OpenTransaction.explained`."""
+        MySQL has only the first limit.
+        """
+        if self._link is None or not self._link.is_broken:
+            return None
+        limits = dict(zip(_IDLE_LIMITS, self._session_row[2:], strict=False))
+        return limit_reached("MySQL", limits, self._began_at, self._is_internal)
+
+    def cause_of(self, error: BaseException) -> BrokerError | None:
+        """Return our error if the handler's error is due to its transaction or the server; see
+        `OpenTransaction.cause_of`.
+        """
         if self.watch.cancelled:
             return None
         error = self.watch.ungrouped(error)
-        code = number(error.__cause__) or number(error)  # an ORM wraps the driver's error, and a driver the socket's
-        failed = self.watch.error  # `error` may wrap it, or come from another server
-        if self._link is not None and failed is not None and takes_no_writes(failed.__cause__ or failed):
+        # An ORM wraps the driver's error, and a driver the socket's.
+        code = error_number(error.__cause__) or error_number(error)
+        statement_error = self.watch.error  # `error` may wrap it, or come from another server
+        if (
+            self._link is not None
+            and statement_error is not None
+            and is_read_only_error(statement_error.__cause__ or statement_error)
+        ):
             self._handlers.read_only = True
             self._link.abort()  # only a new connection leads to the next primary
-            return BrokerUnavailable(f"MySQL: the server takes no writes at present: {failed!r:.300}")
-        if self._link is not None and failed is not None and number(failed.__cause__ or failed) == KILLED:
+            return BrokerUnavailable(f"MySQL: the server takes no writes at present: {statement_error!r:.300}")
+        if (
+            self._link is not None
+            and statement_error is not None
+            and error_number(statement_error.__cause__ or statement_error) == KILLED
+        ):
             self._link.abort()  # the server says so just before it closes the connection
-        from_driver = self.loan is not None or isinstance(error, DRIVER_ERRORS)
-        if from_driver and (limit := self._limit_reached()):
-            return limit
-        if self._link is not None and self._link.broken and code:
+        is_from_driver = self.loan is not None or isinstance(error, DRIVER_ERRORS)
+        if is_from_driver and (limit_error := self._idle_limit_error()):
+            return limit_error
+        if self._link is not None and self._link.is_broken and code:
             return BrokerUnavailable(f"MySQL: the connection of a handler's transaction was lost: {error!r:.300}")
-        if code == _DETACHED_XA:
+        if code == _ER_XA_TEMP_TABLE:
             return BrokerRefused(_NO_TEMPORARY_TABLES)
-        return BrokerRefused(_NOT_YOURS) if code in _ENDED[1:] else None
+        return BrokerRefused(_ENDED_IN_HANDLER) if code in _ENDED_ERRORS[1:] else None
 
     async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
-        """See `LongTransaction.run`."""
+        """Like `LongTransaction.run`, but with errors that explain how the handler or an idle limit ended the
+        transaction.
+        """
         if self.watch.cancelled and self.was_ended():
             raise BrokerRefused(_CANCELLED)
         try:
             return await super().run(work, first, last)
         except BrokerUnavailable as error:
-            self._handlers.read_only |= number(error) in READ_ONLY
-            if limit := self._limit_reached():
-                raise limit from error
+            self._handlers.read_only |= error_number(error) in READ_ONLY_ERRORS
+            if limit_error := self._idle_limit_error():
+                raise limit_error from error
             raise
         except BrokerRefused as error:
-            if number(error) not in _ENDED:
+            if error_number(error) not in _ENDED_ERRORS:
                 raise
-        raise BrokerRefused(_NOT_YOURS if self._handlers.has_xa else _NOT_YOURS + _MAY_BE_MARKED)
+        raise BrokerRefused(_ENDED_IN_HANDLER if self._handlers.has_xa else _ENDED_IN_HANDLER + _WITHOUT_XA_WARNING)
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ("release savepoint streamfw",)) -> None:
         """See `OpenTransaction.commit`."""
-        self._take_back()
+        self._revoke_connection()
         await super().commit(last, first)
 
     async def close(self) -> None:
@@ -306,38 +358,38 @@ class HandlerTransaction(LongTransaction):
         link = self._link
         loan = self.loan
         self.loan = None
-        self._take_back()
+        self._revoke_connection()
         self._handlers.silence.remove(self.watch)
         if isinstance(link, Link):
-            for name in ("query", *_OF_OWNER):
+            for name in ("query", *_FORBIDDEN_METHODS):
                 vars(link.driver).pop(name, None)
         try:
             await super().close()
         finally:
-            self._handlers.reaper.leased.discard(self._token)
-            if link is not None and link.broken:
-                self._handlers.login.abandon(self._token, *self._session[:1])
-                if isinstance(self._failed, Lost):
+            self._handlers.reaper.leased_tokens.discard(self._token)
+            if link is not None and link.is_broken:
+                self._handlers.login.abandon(self._token, *self._session_row[:1])
+                if isinstance(self._error, Lost):
                     self._pool.close_unused()  # each of them might cost another timeout
             if loan is not None:
-                loan.lost = link is not None and link.broken
-                loan._is_stale = isinstance(link, LentLink) and link.was_silent
+                loan.lost = link is not None and link.is_broken
+                loan._is_stale = isinstance(link, LentLink) and link.timed_out
                 with self._orm_watch():
-                    await loan.close(self._committed)
+                    await loan.close(self._is_committed)
 
     async def undo(self) -> None:
         """Roll back to `begin`. Earlier locks stay."""
-        self._take_back()
-        await self.run(nothing, ("rollback to savepoint streamfw",))
+        self._revoke_connection()
+        await self.run(no_work, ("rollback to savepoint streamfw",))
 
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
-        return self._link is None or self._link.broken or self._failed is not None
+        return self._link is None or self._link.is_broken or self._error is not None
 
 
-async def _refuse(*arguments: object) -> None:
+async def _refuse_transaction_control(*arguments: object) -> None:
     raise BrokerRefused("MySQL: a handler must not begin, commit or roll back the transaction of its message")
 
 
-async def nothing(session: object) -> None:
-    """Empty work."""
+async def no_work(session: object) -> None:
+    """Do nothing. `LongTransaction.run` then sends only the statements around the work."""

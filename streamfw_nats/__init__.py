@@ -5,7 +5,7 @@ The package imports only public names of streamfw, so it can serve as a model fo
     broker, settings, names     the configuration, without I/O
     connection                  the entry to everything else
     wire, client, jetstream     one connection, its replacement, and the server's API
-    topology, group             streams and consumers, and what a group keeps in the bucket
+    topology, group             streams and consumers, and a group's state in the bucket
     envelope, publisher         the way out
     core_requests               requests to subjects without a stream
     consume/                    the way in; begin with `source`

@@ -13,8 +13,8 @@ from streamfw.brokerkit.spelling import clean_url
 
 from .connection import NatsConnection
 from .exemptions import differences, exemptions
-from .names import covers, mistakes_of
-from .settings import MAX_BODY, Settings, in_one_form, parsed
+from .names import covers, subscription_mistakes
+from .settings import MAX_BODY, Settings, normalize_url, parse_settings
 
 
 class NatsBroker(Broker):
@@ -43,14 +43,14 @@ class NatsBroker(Broker):
     - `declare` ("create"): ``create`` adds missing streams, consumers and the bucket. ``passive`` creates nothing.
     - `replicas` (1): copies of each new stream and of the bucket in a cluster.
     - `bucket` ("streamfw"): key-value bucket for attempts, pauses and locks. If it is empty, attempts count per
-      process, and an order is refused.
+      process, and ``ordered_by=`` is refused.
     - `max_body` (983040): largest body that can be published. Keep it 64 KiB below the server's ``max_payload``.
 
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
     connection_type = NatsConnection
-    # The last is usual for private inboxes.
+    # The last pattern is usual for private inboxes.
     reply_patterns: ClassVar[tuple[str, ...]] = (f"{REPLY_PREFIX}*", "_INBOX.*", "_INBOX_*")
     capabilities = Capabilities(
         retry=True, release=True, attempts="durable", ordered_by=frozenset({"key"}), replies=True, max_body=MAX_BODY
@@ -82,20 +82,27 @@ class NatsBroker(Broker):
         bucket: str | None = None,
         max_body: int | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
-        super().__init__(in_one_form(clean_url(url)))
-        settings = parsed(self.url, given)
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        super().__init__(normalize_url(clean_url(url)))
+        settings = parse_settings(self.url, options)
         self._settings = settings
-        can = msgspec.structs.replace(self.capabilities, max_body=settings.max_body, kept=settings.declare == "create")
+        capabilities = msgspec.structs.replace(
+            self.capabilities, max_body=settings.max_body, kept=settings.declare == "create"
+        )
         if not settings.bucket:
-            can = msgspec.structs.replace(can, retry=False, attempts="process", ordered_by=frozenset())
-        self.capabilities = can
+            capabilities = msgspec.structs.replace(
+                capabilities, retry=False, attempts="process", ordered_by=frozenset()
+            )
+        self.capabilities = capabilities
         if settings.inbox_prefix is not None:
             # It is declared as a class variable, but here it depends on the settings.
             self.reply_patterns += (f"{settings.inbox_prefix}.{REPLY_PREFIX}*",)  # type: ignore[misc]
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """See `Broker.capabilities_of`. With an order, retries wait in the process, even those without a key."""
+        """See `Broker.capabilities_of`.
+
+        For an ordered subscriber, retries wait in the process, even those without a key.
+        """
         if subscription.ordered_by is not None:
             return msgspec.structs.replace(self.capabilities, retry=False)
         return self.capabilities
@@ -110,12 +117,14 @@ class NatsBroker(Broker):
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
-        mistakes = list(mistakes_of(subscription))
+        mistakes = list(subscription_mistakes(subscription))
         dead_letter = subscription.dead_letter
-        for core in self._settings.core_filters:
-            if subscription.source is None and covers(core, subscription.name):
-                mistakes.append(f"a subscriber needs a stream, but core_subjects has {core!r}: narrow that option")
-            elif dead_letter is not None and covers(core, dead_letter):
+        for core_filter in self._settings.core_filters:
+            if subscription.source is None and covers(core_filter, subscription.name):
+                mistakes.append(
+                    f"a subscriber needs a stream, but core_subjects has {core_filter!r}: narrow that option"
+                )
+            elif dead_letter is not None and covers(core_filter, dead_letter):
                 mistakes.append(f"core_subjects covers its dead letters at {dead_letter!r}: set another dead_letter=")
         return mistakes
 

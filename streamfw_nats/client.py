@@ -1,4 +1,4 @@
-"""Keeps a connection to one of the URL's servers, and replaces it when it has broken."""
+"""Keeps a connection (`Wire`) to one of the URL's servers, and replaces it when it has broken."""
 
 from __future__ import annotations
 
@@ -19,27 +19,29 @@ from streamfw.brokerkit import (
     to_its_end,
 )
 
-from .creds import nkey_login, signed_login
+from .creds import creds_login, nkey_login
 from .settings import Settings
 from .wire import Wire
 
 log: Final = logging.getLogger("streamfw.nats")
-_STAGGER: Final = 0.75  # seconds until the next attempt to connect begins beside one that hangs
+_STAGGER_SECONDS: Final = 0.75  # until the next attempt to connect starts beside one that hangs
 _Host: TypeAlias = tuple[str, int]
 
 
 def _has_refused(host: _Host, errors: dict[_Host, BrokerError]) -> bool:
+    """Return whether this server's error is permanent, such as a refused login."""
     return host in errors and not errors[host].transient
 
 
-class Client:
+class NatsClient:
     """The connection that everything in one process shares. `server` names the servers in errors."""
 
     def __init__(self, settings: Settings, owner: Supervisor | None = None) -> None:
         self.tasks = Supervisor(owner)
         self.settings = settings
         self.server = "NATS at " + ",".join(f"{host}:{port}" for host, port in settings.hosts)
-        self.admission = Admission(log, self._probe)
+        self.admission = Admission(log, self._probe)  # keeps track of refused logins
+        # Shuffled, and rotated for each attempt.
         self._hosts = deque(random.sample(settings.hosts, len(settings.hosts)))
         self._wire: Wire | None = None
         self._connecting: asyncio.Task[Wire] | None = None
@@ -56,7 +58,7 @@ class Client:
         if self._wire is not None and self._wire.broken is None:
             return self._wire
         if self._connecting is None or self._connecting.done():
-            self._connecting = self.tasks.call("connecting to NATS", self._replace())
+            self._connecting = self.tasks.call("connecting to NATS", self._reconnect())
         connecting = self._connecting
         await asyncio.wait([connecting])
         self.check_open()
@@ -73,48 +75,54 @@ class Client:
         if self._wire is not None:
             await self._wire.close()
 
-    async def _replace(self) -> Wire:
+    async def _reconnect(self) -> Wire:
         if self._wire is not None:
             await self._wire.close()
-        return await self.admission.connect(self._race())
+        return await self.admission.connect(self._connect_to_any())
 
-    async def _race(self) -> Wire:
+    async def _connect_to_any(self) -> Wire:
         """Try the servers in turn. Attempts overlap, because one that hangs must not use up the leases.
 
-        It gives up when each server has failed, so one that is down does not end a slow login at another.
-        A server that has refused the login is not asked again.
+        It gives up when each server has failed, so one that is down does not end a slow login at another. A server that
+        has refused the login is not tried again.
         """
-        options = await self._login()
-        before = self._wire
+        options = await self._connect_options()
+        previous_wire = self._wire
         attempts = self.tasks.child()
         errors: dict[_Host, BrokerError] = {}  # the refusal of each server, or else its last error
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.settings.connect_timeout):
-                    while self._wire is before and len(errors) < len(set(self._hosts)):
+                    while self._wire is previous_wire and len(errors) < len(set(self._hosts)):
                         self._hosts.rotate(-1)
                         if _has_refused(self._hosts[0], errors):
                             continue
-                        attempts.call("trying a server", self._attempt(self._hosts[0], options, errors))
+                        attempts.call("trying a server", self._try_host(self._hosts[0], options, errors))
                         running = [task for task in attempts.tasks if not task.done()]
-                        done, _ = await asyncio.wait(running, timeout=_STAGGER, return_when=asyncio.FIRST_COMPLETED)
+                        done, _ = await asyncio.wait(
+                            running, timeout=_STAGGER_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                        )
                         for task in done:
                             task.result()
         finally:
             await to_its_end(attempts.close())
         # An attempt may succeed until it has ended. Its connection counts even if it has broken at once.
-        if self._wire is not None and self._wire is not before:
+        if self._wire is not None and self._wire is not previous_wire:
             return self._wire
         for error in errors.values():
             if not error.transient:
                 raise error
-        silence = f"{self.server} cannot be reached: no answer within connect_timeout"
-        text = "; ".join(dict.fromkeys(map(str, errors.values()))) or silence
-        if self.settings.tls and not self.settings.tls_handshake_first and before is None:
+        timeout_text = f"{self.server} cannot be reached: no answer within connect_timeout"
+        text = "; ".join(dict.fromkeys(map(str, errors.values()))) or timeout_text
+        if self.settings.tls and not self.settings.tls_handshake_first and previous_wire is None:
             text += "; if the server has handshake_first, set tls_handshake_first=true"
         raise BrokerUnavailable(text)
 
-    async def _attempt(self, host: _Host, options: dict[str, object], errors: dict[_Host, BrokerError]) -> None:
+    async def _try_host(self, host: _Host, options: dict[str, object], errors: dict[_Host, BrokerError]) -> None:
+        """Connect to one server, and make that the current connection unless another attempt was first.
+
+        A failure is recorded in `errors`.
+        """
         wire = Wire(*host, self.settings.inbox_prefix, self.settings.domain)
         try:
             await wire.connect(**options)
@@ -127,7 +135,7 @@ class Client:
             if self._wire is not wire:
                 await to_its_end(wire.close())
 
-    async def _login(self) -> dict[str, object]:
+    async def _connect_options(self) -> dict[str, object]:
         """Return the options of nats-py, with the secrets and certificates as they are now."""
         settings = self.settings
         options: dict[str, object] = {"connect_timeout": settings.connect_timeout}
@@ -137,7 +145,7 @@ class Client:
         if settings.nkeys_seed is not None:
             options |= nkey_login(settings.nkeys_seed)
         if settings.creds is not None:
-            options |= signed_login(settings.creds)
+            options |= creds_login(settings.creds)
         if settings.password is not None:
             secret = await settings.password.read(settings.connect_timeout)
             options |= {"user": settings.username, "password": secret} if settings.username else {"token": secret}

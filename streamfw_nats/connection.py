@@ -22,40 +22,40 @@ from streamfw.brokerkit import (
 
 from .admin.letters import NatsDeadLetters
 from .admin.removal import GroupRemoval, withdraw
-from .admin.status import queues, view_of
-from .client import Client
+from .admin.status import queues, snapshot_of
+from .client import NatsClient
 from .consume.inbox import InboxSource
 from .consume.source import NatsSource
 from .core_requests import CoreRequests
 from .errors import ENABLE_JETSTREAM, NoResponders
 from .jetstream import JetStream
-from .names import INBOXES, mistakes_of
+from .names import INBOX_PREFIXES, subscription_mistakes
 from .private import RAW_MESSAGES
-from .publisher import Publisher
+from .publisher import NatsPublisher
 from .settings import Settings
 from .topology import Topology
 
-_OLD_CLUSTER: Final = (
+_OLD_CLUSTER_WARNING: Final = (
     "the server runs NATS 2.9, and in a cluster of that version a group can stall or repeat an attempt after a node "
     "is killed: use 2.15 for replicas"
 )
 
 
 class NatsConnection(Administration, Retrying, Discarding, Connection):
-    """See `Connection`."""
+    """The `Connection` of NATS. It passes the work on to `NatsPublisher`, `Topology`, the sources and `admin`."""
 
     def __init__(self, settings: Settings) -> None:
-        self._client = Client(settings, supervisor_of(self))
+        self._client = NatsClient(settings, supervisor_of(self))
         self._jetstream = JetStream(self._client)
         self._topology = Topology(self._jetstream)
         self._sources: set[Source] = set()
-        self._publisher = Publisher(self._jetstream, self._topology, CoreRequests(self._client, self._sources))
+        self._publisher = NatsPublisher(self._jetstream, self._topology, CoreRequests(self._client, self._sources))
 
     async def begin(self) -> None:
-        """See `Connection.begin`."""
+        """Connect, and check that JetStream is available; see `Connection.begin`."""
         RAW_MESSAGES.require()
         try:
-            await self._jetstream.streams(f"{REPLY_PREFIX}check")
+            await self._jetstream.stream_names(f"{REPLY_PREFIX}check")
         except NoResponders:
             if (domain := self._client.settings.domain) is not None:
                 raise BrokerUnavailable(
@@ -77,7 +77,7 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         """See `Connection.check`."""
         self._client.check_open()
         try:
-            await self._jetstream.streams(f"{REPLY_PREFIX}check")
+            await self._jetstream.stream_names(f"{REPLY_PREFIX}check")
         except BrokerError as error:
             return Health(False, str(error))
         return Health(True)
@@ -94,31 +94,37 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """Create the first groups of a name together, and warn of settings that lose messages."""
-        own = [one for one in subscriptions if not one.elsewhere and not one.name.startswith(INBOXES)]
+        with_streams = [
+            subscription
+            for subscription in subscriptions
+            if not subscription.elsewhere and not subscription.name.startswith(INBOX_PREFIXES)
+        ]
         warnings: list[str] = []
-        if own and self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
-            warnings.append(_OLD_CLUSTER)
-        for subscription in own:
-            self._refuse_mistakes(subscription)
-            warnings += await self._topology.warnings(subscription, *await self._topology.register(subscription, own))
+        if with_streams and self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
+            warnings.append(_OLD_CLUSTER_WARNING)
+        for subscription in with_streams:
+            self._check_subscription(subscription)
+            warnings += await self._topology.warnings(
+                subscription, *await self._topology.ensure_group(subscription, with_streams)
+            )
         return list(dict.fromkeys(warnings))
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
         """See `Connection.create_group`. It also creates the stream of the dead letters, for apps that may not."""
-        self._refuse_mistakes(subscription)
-        await self._topology.register(subscription, [one for one in among if not one.elsewhere])
+        self._check_subscription(subscription)
+        await self._topology.ensure_group(subscription, [other for other in among if not other.elsewhere])
         if subscription.dead_letter is not None:
-            await self._topology.stream(subscription.dead_letter)
+            await self._topology.ensure_stream(subscription.dead_letter)
         return None
 
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""
-        self._refuse_mistakes(subscription)
+        self._check_subscription(subscription)
         source: InboxSource | NatsSource
-        if subscription.source is None and subscription.name.startswith(INBOXES):
+        if subscription.source is None and subscription.name.startswith(INBOX_PREFIXES):
             source = InboxSource(self._client, subscription.name, self._sources.discard)
         else:
-            group, consumer = await self._topology.register(subscription, ())
+            group, consumer = await self._topology.ensure_group(subscription, ())
             source = NatsSource(self._topology, group, consumer, subscription, self._sources.discard)
         self._sources.add(source)
         try:
@@ -129,12 +135,13 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return source
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
-        """See `Broadcasts.open_broadcast`. Its subject is among the `INBOXES`."""
+        """See `Broadcasts.open_broadcast`. Its subject is among the `INBOX_PREFIXES`."""
         return await self.open(subscription)
 
-    def _refuse_mistakes(self, subscription: Subscription) -> None:
+    def _check_subscription(self, subscription: Subscription) -> None:
+        """Raise `BrokerRefused` for the first mistake of a subscription, or `BrokerClosed` after `close`."""
         self._client.check_open()
-        for mistake in mistakes_of(subscription):
+        for mistake in subscription_mistakes(subscription):
             raise BrokerRefused(mistake)
 
     # -- administration
@@ -145,28 +152,28 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`."""
-        view = await view_of(self._topology, subscription)
-        return await view.peek(limit) if view else []
+        snapshot = await snapshot_of(self._topology, subscription)
+        return await snapshot.peek(limit) if snapshot else []
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
-        """Return the first messages in work, without bodies, so that `status` can show those behind a retry."""
-        view = await view_of(self._topology, subscription)
-        return await view.claimed(limit) if view else []
+        """Return the first messages in flight, without bodies, so that `status` can show those behind a retry."""
+        snapshot = await snapshot_of(self._topology, subscription)
+        return await snapshot.claimed(limit) if snapshot else []
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
-        view = await view_of(self._topology, subscription)
-        return await view.retries(limit) if view else []
+        snapshot = await snapshot_of(self._topology, subscription)
+        return await snapshot.retries(limit) if snapshot else []
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
         """See `Retrying.retry_now`. The retries of an ordered subscriber wait in its process."""
-        view = None if subscription.ordered_by else await view_of(self._topology, subscription)
-        return await view.retry_now(message_ids) if view else 0
+        snapshot = None if subscription.ordered_by else await snapshot_of(self._topology, subscription)
+        return await snapshot.retry_now(message_ids) if snapshot else 0
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
         """See `Discarding.remove`."""
-        if (view := await view_of(self._topology, subscription, most_notes=None)) is not None:
-            async with aclosing(GroupRemoval(view, self._publisher, subscription, removal).portions()) as portions:
+        if (snapshot := await snapshot_of(self._topology, subscription, max_notes=None)) is not None:
+            async with aclosing(GroupRemoval(snapshot, self._publisher, subscription, removal).portions()) as portions:
                 async for portion in portions:
                     yield portion
 
@@ -177,5 +184,7 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`. It never removes the consumer of a `NatsConsumer`."""
-        view = None if name.startswith(INBOXES) else await view_of(self._topology, Subscription(name, group))
-        return await withdraw(view, name) if view else 0
+        snapshot = (
+            None if name.startswith(INBOX_PREFIXES) else await snapshot_of(self._topology, Subscription(name, group))
+        )
+        return await withdraw(snapshot, name) if snapshot else 0

@@ -1,7 +1,7 @@
 """Sends requests over core NATS, to subjects that no stream covers.
 
-A core service answers at the reply subject of the protocol, and repeats no header. So each request has a subscription,
-which hands the answer to the app's inbox. A handler of streamfw answers at the header ``reply_to`` instead.
+A core service replies at the reply subject of the protocol, and echoes no header. So each request has a subscription,
+which hands the reply to the app's inbox. A handler of streamfw replies at the header ``reply_to`` instead.
 """
 
 from __future__ import annotations
@@ -14,67 +14,74 @@ from streamfw.broker import Source
 from streamfw.brokerkit import BrokerError, Outgoing
 from streamfw.message import CORRELATION_ID, REPLY_TO
 
-from .client import Client, log
+from .client import NatsClient, log
 from .consume.inbox import InboxSource
-from .envelope import opened
+from .envelope import decode_envelope
 from .errors import NoResponders
-from .names import stream_of
-from .wire import Answer, Listener, Request, Wire, status_of
+from .names import stream_name_of
+from .wire import Listener, Reply, Request, Wire, status_of
 
 
 class CoreRequests:
-    """`sources` are the open sources of the connection, among which is the app's inbox."""
+    """The core requests of one connection. `sources` are its open sources, among which is the app's inbox."""
 
-    def __init__(self, client: Client, sources: Collection[Source]) -> None:
+    def __init__(self, client: NatsClient, sources: Collection[Source]) -> None:
         self._client = client
         self._sources = sources
-        self._numbers = count()
+        self._request_numbers = count()
         self._unanswered: set[int] = set()  # `id` of each request
 
     def is_unanswered(self, message: Outgoing) -> bool:
         """Return whether a request waits for its receivers, which may be slow or only listen, as ``nats sub`` does."""
         return id(message) in self._unanswered
 
-    def unwatch(self, message: Outgoing) -> None:
-        """Note that a request has ended, or that a stream takes it over."""
+    def stop_tracking(self, message: Outgoing) -> None:
+        """Record that a request has ended, or that a stream takes it over."""
         self._unanswered.discard(id(message))
 
-    async def send(self, wire: Wire, request: Request, message: Outgoing) -> Answer:
-        """Return the server's refusal, such as `NoResponders`, or empty bytes. It does not wait for the answer."""
+    async def send(self, wire: Wire, request: Request, message: Outgoing) -> Reply:
+        """Send a request, and return the server's refusal, such as `NoResponders`, or empty bytes.
+
+        It does not wait for the reply. That goes to the app's inbox, if it arrives within the message's
+        `reply_timeout`.
+        """
         refusals: list[BrokerError] = []
 
-        def end(_error: BrokerError | None = None) -> None:
-            self.unwatch(message)
+        def finish(_error: BrokerError | None = None) -> None:
+            self.stop_tracking(message)
             timer.cancel()
-            wire.forget(sid)
+            wire.drop_subscription(sid)
 
-        def receive(_subject: bytes, _reply: bytes, body: bytes, block: bytes | None) -> None:
-            if status_of(block).startswith("503"):
+        def receive(_subject: bytes, _reply: bytes, body: bytes, raw_headers: bytes | None) -> None:
+            if status_of(raw_headers).startswith("503"):
                 refusals.append(NoResponders(f"{wire.server}: nothing answers at {message.name}"))
-            elif _is_receipt(body, message.name):
-                self.unwatch(message)
+            elif _is_stream_ack(body, message.name):
+                self.stop_tracking(message)
                 return
             else:
-                self._hand_over(message, body, block)
-            end()
+                self._pass_to_inbox(message, body, raw_headers)
+            finish()
 
-        reply = b"%b.core.request.%d" % (wire.inbox, next(self._numbers))
-        sid = wire.listen(Listener(reply, receive, end))
-        timer = asyncio.get_running_loop().call_later(message.reply_timeout, end)
+        reply_subject = b"%b.core.request.%d" % (wire.inbox, next(self._request_numbers))
+        sid = wire.subscribe(Listener(reply_subject, receive, finish))
+        timer = asyncio.get_running_loop().call_later(message.reply_timeout, finish)
         self._unanswered.add(id(message))
-        (answer,) = await wire.send_all([request], self._client.settings.command_timeout, reply)
-        if isinstance(answer, BrokerError):
-            end()
-        return refusals[0] if refusals else answer
+        (result,) = await wire.publish_all([request], self._client.settings.command_timeout, reply_subject)
+        if isinstance(result, BrokerError):
+            finish()
+        return refusals[0] if refusals else result
 
-    def _hand_over(self, request: Outgoing, body: bytes, block: bytes | None) -> None:
-        if error := opened(block).headers.get("Nats-Service-Error"):  # the caller sees only the body
+    def _pass_to_inbox(self, request: Outgoing, body: bytes, raw_headers: bytes | None) -> None:
+        if error := decode_envelope(raw_headers).headers.get("Nats-Service-Error"):  # the caller sees only the body
             log.warning("the service at %r answers with an error: %.200r", request.name, error)
         for source in self._sources:
             if isinstance(source, InboxSource) and source.subject == request.headers.get(REPLY_TO):
-                source.add(body, block, request.headers.get(CORRELATION_ID))
+                source.add(body, raw_headers, request.headers.get(CORRELATION_ID))
 
 
-def _is_receipt(body: bytes, name: str) -> bool:
-    """A subscriber that is just starting may have created its stream since the publisher looked for one."""
-    return body.startswith((b'{"stream":', b'{"error":')) and f'"stream":"{stream_of(name)}"'.encode() in body
+def _is_stream_ack(body: bytes, name: str) -> bool:
+    """Return whether a reply is JetStream's acknowledgement of the request, and not the reply of a service.
+
+    A subscriber that is just starting may have created its stream since the publisher checked for one.
+    """
+    return body.startswith((b'{"stream":', b'{"error":')) and f'"stream":"{stream_name_of(name)}"'.encode() in body

@@ -13,7 +13,8 @@ from pathlib import Path
 from streamfw.brokerkit import BrokerRefused
 
 
-def _read(option: str, path: str) -> bytes:
+def _read_file(option: str, path: str) -> bytes:
+    """Return the file that `option` names. Raises `BrokerRefused` if it is unreadable or nkeys is not installed."""
     try:
         import_module("nkeys")
     except ImportError:
@@ -25,8 +26,8 @@ def _read(option: str, path: str) -> bytes:
 
 
 def nkey_login(path: str) -> dict[str, object]:
-    """Like `signed_login`, for a file with a seed. It may also have comments and the public key."""
-    uncommented = re.sub(rb"#[^\r\n]*", b"", _read("nkeys_seed", path))
+    """Return the options of nats-py for a file with a seed. The file may also have comments and the public key."""
+    uncommented = re.sub(rb"#[^\r\n]*", b"", _read_file("nkeys_seed", path))
     seeds = set(re.findall(rb"\bSU[A-Z2-7]{56}\b", uncommented))
     if len(seeds) != 1:
         raise BrokerRefused(
@@ -35,9 +36,12 @@ def nkey_login(path: str) -> dict[str, object]:
     return {"nkeys_seed_str": seeds.pop().decode()}
 
 
-def signed_login(path: str) -> dict[str, object]:
-    """Return the options of nats-py for the file as it is now. Raises `BrokerRefused`, which shows none of its text."""
-    content = _read("creds", path)
+def creds_login(path: str) -> dict[str, object]:
+    """Return the options of nats-py for a credentials file as it is now.
+
+    Raises `BrokerRefused`, which shows none of the file's text.
+    """
+    content = _read_file("creds", path)
     jwt = re.search(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)", content)
     seed = re.search(rb"BEGIN USER NKEY SEED-+\s+(SU[A-Z2-7]{56})\s", content)
     if jwt is None or seed is None:

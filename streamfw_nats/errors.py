@@ -16,7 +16,7 @@ ENABLE_JETSTREAM: Final = "start the server with --jetstream, and enable JetStre
 
 
 class Unanswered(BrokerUnavailable):
-    """A request was sent, and no answer came. It may have taken effect."""
+    """A request was sent, and no reply came. It may have taken effect."""
 
 
 class NoResponders(BrokerUnavailable):
@@ -32,7 +32,7 @@ class Conflict(BrokerUnavailable):
 
 
 class Full(BrokerUnavailable):
-    """The server, the account or the stream has no room for a write or a new stream. Consuming still works."""
+    """The server, the account or the stream has no space for a write or a new stream. Consuming still works."""
 
 
 class NeedsMaxBytes(BrokerRefused):
@@ -45,7 +45,8 @@ class Forbidden(BrokerRefused):
     of_rights = True
 
 
-_KINDS: Final[dict[int, type[BrokerError]]] = {
+# By JetStream's `err_code`.
+_ERROR_TYPES: Final[dict[int, type[BrokerError]]] = {
     **dict.fromkeys((10014, 10037, 10043, 10059), NotFound),
     **dict.fromkeys((10013, 10058, 10065, 10071, 10105, 10148, 10164), Conflict),
     **dict.fromkeys((10002, 10023, 10027, 10047, 10077), Full),
@@ -56,23 +57,23 @@ _KINDS: Final[dict[int, type[BrokerError]]] = {
 
 
 class ApiError(msgspec.Struct):
-    """The error in an answer of JetStream. `code` is like a status of HTTP."""
+    """The error in a response of JetStream. `code` is like a status of HTTP."""
 
     code: int = 0
     err_code: int = 0
     description: str = ""
 
-    def translated(self, server: str, subject: str) -> BrokerError:
+    def to_broker_error(self, server: str, subject: str) -> BrokerError:
         """Return the error to raise for a request to `subject`."""
         text = f"{server} refuses {subject}: {self.description}"
-        if self.err_code in (10039, 10076):
+        if self.err_code in (10039, 10076):  # JetStream is not enabled, for the account or at all
             return BrokerRefused(f"{text}; {ENABLE_JETSTREAM}")
         if self.err_code == 10047:
             text += "; raise the storage limit, or lower the max_bytes that other streams reserve"
         if self.err_code == 10057 and "no message" in self.description:  # a message that was deleted before
             return NotFound(text)
-        usual = {400: BrokerRefused, 503: BrokerUnavailable}.get(self.code, UnknownRefusal)
-        return _KINDS.get(self.err_code, usual)(text)
+        default_type = {400: BrokerRefused, 503: BrokerUnavailable}.get(self.code, UnknownRefusal)
+        return _ERROR_TYPES.get(self.err_code, default_type)(text)
 
 
 def login_failure(error: BaseException, server: str) -> BrokerError:

@@ -9,12 +9,12 @@ from streamfw.broker import Exemption, Subscription
 
 from .names import NatsConsumer
 
-_ONE_SEQUENCE: Final = Exemption(
+_SINGLE_SEQUENCE: Final = Exemption(
     ("any backlog",),
     "the server delivers in one sequence, so other keys stop once held= messages wait; then health fails and names the "
     "waiting key",
 )
-_ONE_READER: Final = Exemption(
+_SINGLE_READER: Final = Exemption(
     ("processes share", "free process"),
     "one process reads at a time and the others stand by, because the server cannot divide the keys",
 )
@@ -22,25 +22,25 @@ _NO_BUCKET: Final = Exemption(
     ("pause lasts", "count lasts", "last error"),
     "without a bucket nothing stores a retry, so after a stop it comes at once, as attempt 1",
 )
-_ONE_CONSUMER: Final = Exemption(
+_SHARED_CONSUMER: Final = Exemption(
     ("groups", "new group"),
     "all subscribers of a consumer share its messages and its position, so give each group its own consumer",
 )
 
 
 def exemptions(subscription: Subscription, has_bucket: bool) -> Iterator[Exemption]:
-    """Yield the exceptions of a subscription, besides those that follow from the capabilities."""
+    """Yield the exemptions of a subscription, besides those that follow from the capabilities."""
     if not has_bucket:
         yield _NO_BUCKET
     if subscription.ordered_by is not None:
-        yield _ONE_SEQUENCE
-        yield _ONE_READER
+        yield _SINGLE_SEQUENCE
+        yield _SINGLE_READER
     if isinstance(subscription.source, NatsConsumer):
-        yield _ONE_CONSUMER
+        yield _SHARED_CONSUMER
 
 
 def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+    """Yield the ways in which NATS differs from the usual broker: each a subject and a phrase."""
     yield "accepted messages", "can be lost in a power cut, before the server syncs its disk; Tracked prevents that"
     if subscription.ordered_by is not None:
         yield "processes", "one works, and the others stand by"

@@ -3,13 +3,13 @@
 The server counts deliveries, but it cannot tell a release from a retry or a crash. It also knows nothing of processes.
 So a group keeps these keys, each behind the prefix ``STREAM.CONSUMER``:
 
-    note.SEQUENCE   `Note`: about a message that was retried, released or delivered again, until it is finished
-    member.NAME     `Member`: a process that has the group open
-    lock            `Member`: the process that reads an ordered group
-    left            `Member`: the last process that has closed the group
-    cut             `Marks`: the last message that may have been lost on its way to a process
-    discarded       `Marks`: messages that an operator has removed while they waited in a process
-    skipped         `Marks`: dead letters that were requeued for another group
+    note.SEQUENCE   `MessageNote`: about a message that was retried, released or delivered again, until it is finished
+    member.NAME     `GroupMember`: a process that has the group open
+    lock            `GroupMember`: the process that reads an ordered group
+    left            `GroupMember`: the last process that has closed the group
+    cut             `SequenceList`: the last message that may have been lost on its way to a process
+    discarded       `SequenceList`: messages that an operator has removed while they waited in a process
+    skipped         `SequenceList`: dead letters that were requeued for another group
 
 With ``bucket=""``, every write is dropped and every key is missing.
 """
@@ -28,28 +28,32 @@ from streamfw.brokerkit import BrokerError
 
 from .client import log
 from .errors import Conflict, Full, NotFound
-from .jetstream import SECOND, Confirm, ConsumerInfo, JetStream
-from .names import escaped
-from .wire import Request, Wire, command
+from .jetstream import SECOND, ConsumerInfo, JetStream, PubAck
+from .names import escape_name
+from .wire import Request, Wire, publish_command
 
-ACKNOWLEDGE: Final = b"+ACK"
-HEARTBEAT: Final = b"+WPI"
-_QUIET: Final = 60.0  # seconds between two warnings about a full server
+ACK: Final = b"+ACK"
+IN_PROGRESS: Final = b"+WPI"  # the heartbeat, which restarts a message's ack_wait
+_WARNING_INTERVAL_SECONDS: Final = 60.0  # between two warnings about a full server
 _V = TypeVar("_V")
 
 
-def nak(pause: float = 0.0) -> bytes:
-    """Return the answer that gives a message back. The server delivers it again after `pause` seconds."""
-    return b'-NAK {"delay":%d}' % min(pause * SECOND, 2**62) if pause > 0 else b"-NAK"
+def nak(delay: float = 0.0) -> bytes:
+    """Return the negative acknowledgement that releases a message.
+
+    The server delivers it again after `delay` seconds.
+    """
+    return b'-NAK {"delay":%d}' % min(delay * SECOND, 2**62) if delay > 0 else b"-NAK"
 
 
-class Note(msgspec.Struct, omit_defaults=True):
+class MessageNote(msgspec.Struct, omit_defaults=True):
     """The state of a message for one group.
 
     - `stamp`: when the stream stored the message, in nanoseconds. A recreated stream repeats the sequences.
     - `attempt`: the number of the attempt that runs or comes next. `error`: that of the last one.
-    - `holder`: the member that has the message. Empty: the message was given back.
-    - `due`: when its pause ends or its last run was interrupted, in seconds since 1970. 0: it is due since `stamp`.
+    - `holder`: the member that has the message. Empty: the message was released.
+    - `due`: when its retry delay ends or its last run was interrupted, in seconds since 1970. 0: it is due since
+      `stamp`.
     - `crashes`: the evidence for `streamfw.brokerkit.suspects`. `holds_key`: later messages of its key wait for it.
     """
 
@@ -62,10 +66,10 @@ class Note(msgspec.Struct, omit_defaults=True):
     holds_key: bool = False
 
 
-class Member(msgspec.Struct):
+class GroupMember(msgspec.Struct):
     """A process that counts as dead `term` seconds after its last write. A free lock has no `name`.
 
-    `sweeping`: it may give back any unfinished message of the group, so the others must not pull.
+    `sweeping`: it may release any unfinished message of the group, so the others must not pull.
     """
 
     name: str = ""
@@ -74,13 +78,13 @@ class Member(msgspec.Struct):
     sweeping: bool = False
 
 
-class Marks(msgspec.Struct):
+class SequenceList(msgspec.Struct):
     """Sequences of messages that the stream had when this value was written."""
 
     sequences: list[int] = []
 
 
-class Write(NamedTuple):
+class KeyWrite(NamedTuple):
     """A new value. It is stored only if the key has the revision `expected`: 0 for a new key, or None for any."""
 
     key: str
@@ -88,7 +92,7 @@ class Write(NamedTuple):
     expected: int | None = None
 
 
-class Entry(msgspec.Struct, Generic[_V]):
+class KeyEntry(msgspec.Struct, Generic[_V]):
     """A value, its revision, and the server's time of the write in seconds since 1970."""
 
     value: _V
@@ -96,16 +100,19 @@ class Entry(msgspec.Struct, Generic[_V]):
     time: float
 
 
-class Group:
-    """Each method raises `BrokerError`. A `timeout` replaces the option ``command_timeout``."""
+class ConsumerGroup:
+    """Access to one group's consumer, and to its keys in the bucket.
+
+    Each method raises `BrokerError`. A `timeout` replaces the option ``command_timeout``.
+    """
 
     def __init__(self, jetstream: JetStream, stream: str, durable: str) -> None:
         self.jetstream = jetstream
         self.stream = stream
         self.durable = durable
         self.bucket = jetstream.client.settings.bucket
-        self._prefix = f"$KV.{self.bucket}.{escaped(stream)}.{escaped(durable)}."
-        self._full_at = -math.inf
+        self._prefix = f"$KV.{self.bucket}.{escape_name(stream)}.{escape_name(durable)}."
+        self._full_at = -math.inf  # when a write last found the server full
         self._warned_at = -math.inf
 
     def __str__(self) -> str:
@@ -120,33 +127,38 @@ class Group:
             raise NotFound(f"{self} was deleted at {self.jetstream.client.server}")
         return info
 
-    def receipt(self, sequence: int, info: ConsumerInfo) -> bytes:
-        """Return a subject for answers about a message that was delivered elsewhere, or not at all."""
+    def ack_subject(self, sequence: int, info: ConsumerInfo) -> bytes:
+        """Return a subject for acknowledgements of a message that was delivered elsewhere, or not at all."""
         return f"$JS.ACK.{self.stream}.{self.durable}.1.{sequence}.{info.delivered.consumer_seq}.0.0".encode()
 
-    async def answer(self, wire: Wire, answers: Sequence[tuple[bytes, bytes]], timeout: float | None = None) -> None:
-        """Send pairs of a receipt and an answer. The consumer takes them in order, so only the last is confirmed."""
-        if answers:
-            wire.send(b"".join([command(Request(receipt, word)) for receipt, word in answers[:-1]]))
-            await wire.ask(Request(*answers[-1]), timeout or self.jetstream.client.settings.command_timeout)
+    async def send_acks(self, wire: Wire, acks: Sequence[tuple[bytes, bytes]], timeout: float | None = None) -> None:
+        """Send pairs of a receipt (a message's ack subject) and a payload such as `ACK`.
+
+        The consumer takes them in order, so only the last is confirmed.
+        """
+        if acks:
+            wire.send(b"".join([publish_command(Request(receipt, payload)) for receipt, payload in acks[:-1]]))
+            await wire.request_one(Request(*acks[-1]), timeout or self.jetstream.client.settings.command_timeout)
 
     # -- the bucket
 
-    async def read(self, keys: Sequence[str], kind: type[_V], timeout: float | None = None) -> dict[str, Entry[_V]]:
-        """Return the keys that exist and hold a value of this kind."""
+    async def read(
+        self, keys: Sequence[str], value_type: type[_V], timeout: float | None = None
+    ) -> dict[str, KeyEntry[_V]]:
+        """Return the entries of those keys that exist and hold a value of this type."""
         if not self.bucket:
             return {}
         queries: list[dict[str, object]] = [{"last_by_subj": self._prefix + key} for key in keys]
-        found = {}
+        entries = {}
         for key, stored in zip(keys, await self.jetstream.get(f"KV_{self.bucket}", queries, timeout), strict=True):
             with suppress(msgspec.DecodeError):
                 if stored is not None:  # ``nats kv del`` leaves an empty value
-                    value = msgspec.json.decode(stored.data or b"{}", type=kind)
-                    found[key] = Entry(value, stored.seq, stored.time.timestamp())
-        return found
+                    value = msgspec.json.decode(stored.data or b"{}", type=value_type)
+                    entries[key] = KeyEntry(value, stored.seq, stored.time.timestamp())
+        return entries
 
-    async def write(self, writes: Sequence[Write], timeout: float | None = None) -> list[int]:
-        """Return the new revision of each key, or 0 if it did not have the expected one."""
+    async def write(self, writes: Sequence[KeyWrite], timeout: float | None = None) -> list[int]:
+        """Store values, and return the new revision of each key, or 0 if it did not have the expected one."""
         if not self.bucket:
             return [0] * len(writes)
         requests = []
@@ -156,20 +168,20 @@ class Group:
             )
             requests.append(Request((self._prefix + key).encode(), msgspec.json.encode(value), condition))
         revisions = []
-        for result in await self.jetstream.ask_all(requests, Confirm, timeout):
+        for result in await self.jetstream.request_all(requests, PubAck, timeout):
             if isinstance(result, BrokerError) and not isinstance(result, Conflict):
                 raise type(result)(str(result))
             revisions.append(0 if isinstance(result, Conflict) else result.seq)
         return revisions
 
-    async def write_if_room(self, writes: Sequence[Write], timeout: float | None = None) -> list[int] | None:
+    async def write_unless_full(self, writes: Sequence[KeyWrite], timeout: float | None = None) -> list[int] | None:
         """Like `write`, but return None if the server is full, because only consuming can end that state. Some of the
         values may be stored then."""
         try:
             return await self.write(writes, timeout)
         except Full as error:
             self._full_at = time.monotonic()
-            if self._full_at >= self._warned_at + _QUIET:
+            if self._full_at >= self._warned_at + _WARNING_INTERVAL_SECONDS:
                 self._warned_at = self._full_at
                 log.warning("%s; until there is room, retries wait in the process and crashes are not counted", error)
             return None
@@ -186,19 +198,21 @@ class Group:
 
     async def keys(self, pattern: str) -> list[str]:
         """Return the keys that match, such as ``member.*``."""
-        subjects = await self.jetstream.subjects(f"KV_{self.bucket}", self._prefix + pattern) if self.bucket else {}
+        subjects = (
+            await self.jetstream.subject_counts(f"KV_{self.bucket}", self._prefix + pattern) if self.bucket else {}
+        )
         return [subject.removeprefix(self._prefix) for subject in subjects]
 
-    async def noted(self) -> list[int]:
+    async def noted_sequences(self) -> list[int]:
         """Return the sequences of the messages with a note, in order."""
         names = [key.removeprefix("note.") for key in await self.keys("note.*")]
         return sorted(int(name) for name in names if name.isdigit())
 
-    async def notes(self, sequences: Sequence[int]) -> dict[int, Entry[Note]]:
+    async def notes(self, sequences: Sequence[int]) -> dict[int, KeyEntry[MessageNote]]:
         """Return the notes of those messages that have one."""
-        found = await self.read([f"note.{sequence}" for sequence in sequences], Note)
-        return {int(key.removeprefix("note.")): entry for key, entry in found.items()}
+        entries = await self.read([f"note.{sequence}" for sequence in sequences], MessageNote)
+        return {int(key.removeprefix("note.")): entry for key, entry in entries.items()}
 
-    async def marks(self, key: str) -> Entry[Marks]:
+    async def read_sequences(self, key: str) -> KeyEntry[SequenceList]:
         """Return the sequences at a key. A missing key has none."""
-        return (await self.read([key], Marks)).get(key) or Entry(Marks(), 0, 0.0)
+        return (await self.read([key], SequenceList)).get(key) or KeyEntry(SequenceList(), 0, 0.0)

@@ -1,6 +1,7 @@
-"""The requests of JetStream's API, and the parts of its answers that this package reads.
+"""The requests of JetStream's API, and the parts of its responses that this package reads.
 
-See https://docs.nats.io/reference/reference-protocols/nats_api_reference. Durations are in nanoseconds.
+See https://docs.nats.io/reference/reference-protocols/nats_api_reference. Durations are in nanoseconds. The fields of
+the structs are the keys of the API's JSON.
 """
 
 from __future__ import annotations
@@ -13,25 +14,25 @@ import msgspec
 
 from streamfw.brokerkit import BrokerError, Message
 
-from .client import Client
-from .envelope import opened
+from .client import NatsClient
+from .envelope import decode_envelope
 from .errors import ApiError, NotFound
 from .names import covers
 from .wire import Request
 
 SECOND: Final = 1_000_000_000
-_TOGETHER: Final = 256  # requests, because the server's queue of them has a limit
+_MAX_CONCURRENT_REQUESTS: Final = 256  # because the server's queue of requests has a limit
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     error: ApiError | None = None
 
 
-_A = TypeVar("_A", bound=_Answer)
+_R = TypeVar("_R", bound=_Response)
 
 
-class Confirm(_Answer):
-    """A stream's answer to a publish."""
+class PubAck(_Response):
+    """A stream's reply to a publish."""
 
     seq: int = 0
 
@@ -57,7 +58,7 @@ class StreamState(msgspec.Struct):
     subjects: dict[str, int] | None = None
 
 
-class StreamInfo(_Answer):
+class StreamInfo(_Response):
     """A stream. `total` counts the subjects that match the request's filter."""
 
     config: StreamConfig = msgspec.field(default_factory=StreamConfig)
@@ -89,26 +90,27 @@ class ConsumerConfig(msgspec.Struct):
         return min(self.backoff or [self.ack_wait]) / SECOND
 
 
-class Sequences(msgspec.Struct, frozen=True):
+class SequencePair(msgspec.Struct, frozen=True):
     consumer_seq: int = 0
     stream_seq: int = 0
 
 
-class ConsumerInfo(_Answer):
+class ConsumerInfo(_Response):
     """A consumer. `num_pending` counts the messages that it has never delivered, and `num_ack_pending` the delivered
-    ones without an acknowledgement. These lie behind `ack_floor`, up to `delivered`. The server does not list them."""
+    ones without an acknowledgement. These lie after `ack_floor`, up to `delivered`. The server does not list them.
+    """
 
     name: str = ""
     created: datetime | None = None
     config: ConsumerConfig = msgspec.field(default_factory=ConsumerConfig)
-    delivered: Sequences = Sequences()
-    ack_floor: Sequences = Sequences()
+    delivered: SequencePair = SequencePair()
+    ack_floor: SequencePair = SequencePair()
     num_ack_pending: int = 0
     num_pending: int = 0
     num_waiting: int = 0
 
 
-class Stored(msgspec.Struct):
+class StoredMessage(msgspec.Struct):
     """A message in a stream."""
 
     subject: str
@@ -117,9 +119,9 @@ class Stored(msgspec.Struct):
     data: bytes = b""
     hdrs: bytes = b""
 
-    def message(self, stream: str) -> Message:
-        """Return it as a handler would see it."""
-        message_id, key, headers = opened(self.hdrs)
+    def to_message(self, stream: str) -> Message:
+        """Return the message as a handler would see it."""
+        message_id, key, headers = decode_envelope(self.hdrs)
         return Message(
             name=self.subject, body=self.data, message_id=message_id or f"{stream}-{self.seq}", key=key,
             timestamp=self.time.timestamp(), raw_headers=headers,
@@ -133,58 +135,66 @@ class AccountLimits(msgspec.Struct):
     storage_max_stream_bytes: int = -1
 
 
-class _Account(_Answer):
+class _AccountInfo(_Response):
     limits: AccountLimits = msgspec.field(default_factory=AccountLimits)
-    tiers: dict[str, _Account] = {}
+    tiers: dict[str, _AccountInfo] = {}
 
 
-class _Found(_Answer):
-    message: Stored | None = None
+class _MessageResponse(_Response):
+    message: StoredMessage | None = None
 
 
-class _Names(_Answer):
+class _NamesPage(_Response):
     total: int = 0
     streams: list[str] | None = None
     consumers: list[str] | None = None
 
 
 class JetStream:
-    """Each method raises `BrokerError`. A `timeout` replaces the option ``command_timeout``."""
+    """A client of JetStream's API.
 
-    def __init__(self, client: Client) -> None:
+    Each method raises `BrokerError`. A `timeout` replaces the option ``command_timeout``.
+    """
+
+    def __init__(self, client: NatsClient) -> None:
         self.client = client
 
-    async def ask_all(
-        self, requests: Sequence[Request], kind: type[_A], timeout: float | None = None
-    ) -> list[_A | BrokerError]:
-        """Send requests in order. Return the answer or the error of each."""
-        results: list[_A | BrokerError] = []
-        for first in range(0, len(requests), _TOGETHER):
+    async def request_all(
+        self, requests: Sequence[Request], response_type: type[_R], timeout: float | None = None
+    ) -> list[_R | BrokerError]:
+        """Send requests in order. Return the decoded response or the error of each."""
+        results: list[_R | BrokerError] = []
+        for first in range(0, len(requests), _MAX_CONCURRENT_REQUESTS):
             wire = await self.client.wire()
-            some = requests[first : first + _TOGETHER]
-            answers = await wire.ask_all(some, timeout or self.client.settings.command_timeout)
-            for request, answer in zip(some, answers, strict=True):
-                result = answer if isinstance(answer, BrokerError) else msgspec.json.decode(answer, type=kind)
+            batch = requests[first : first + _MAX_CONCURRENT_REQUESTS]
+            replies = await wire.request_each(batch, timeout or self.client.settings.command_timeout)
+            for request, reply in zip(batch, replies, strict=True):
+                result = reply if isinstance(reply, BrokerError) else msgspec.json.decode(reply, type=response_type)
                 if not isinstance(result, BrokerError) and result.error is not None:
-                    result = result.error.translated(wire.server, request.subject.decode())
+                    result = result.error.to_broker_error(wire.server, request.subject.decode())
                 results.append(result)
         return results
 
     async def _call_each(
-        self, subject: str, bodies: Sequence[object], kind: type[_A], timeout: float | None = None
-    ) -> list[_A | None]:
-        """Return None for whatever does not exist."""
-        requests = [Request(f"$JS.API.{subject}".encode(), msgspec.json.encode(one) if one else b"") for one in bodies]
-        found: list[_A | None] = []
-        for result in await self.ask_all(requests, kind, timeout):
+        self, subject: str, bodies: Sequence[object], response_type: type[_R], timeout: float | None = None
+    ) -> list[_R | None]:
+        """Call an endpoint of the API once for each body, and return the responses.
+
+        None stands for a stream, consumer or message that does not exist. Any other error is raised.
+        """
+        requests = [
+            Request(f"$JS.API.{subject}".encode(), msgspec.json.encode(body) if body else b"") for body in bodies
+        ]
+        responses: list[_R | None] = []
+        for result in await self.request_all(requests, response_type, timeout):
             if isinstance(result, BrokerError) and not isinstance(result, NotFound):
                 raise type(result)(str(result))
-            found.append(None if isinstance(result, NotFound) else result)
-        return found
+            responses.append(None if isinstance(result, NotFound) else result)
+        return responses
 
     async def change(self, subject: str, *bodies: object) -> int:
         """Create, update or delete something, once for each body. Return how often its object was found."""
-        return sum(answer is not None for answer in await self._call_each(subject, bodies or [None], _Answer))
+        return sum(response is not None for response in await self._call_each(subject, bodies or [None], _Response))
 
     async def stream(self, stream: str, timeout: float | None = None) -> StreamInfo | None:
         """Return a stream, or None if it does not exist."""
@@ -198,60 +208,67 @@ class JetStream:
 
     async def limits(self, replicas: int) -> AccountLimits:
         """Return the account's limits for streams with so many replicas."""
-        (account,) = await self._call_each("INFO", [None], _Account)
+        (account,) = await self._call_each("INFO", [None], _AccountInfo)
         return account.tiers.get(f"R{replicas}", account).limits if account else AccountLimits()
 
-    async def streams(self, subject: str = "") -> list[str]:
+    async def stream_names(self, subject: str = "") -> list[str]:
         """Return the names of all streams, or of those that cover a subject."""
-        return await self._names("STREAM.NAMES", {"subject": subject} if subject else {})
+        return await self._list_names("STREAM.NAMES", {"subject": subject} if subject else {})
 
-    async def consumers(self, stream: str) -> list[str]:
+    async def consumer_names(self, stream: str) -> list[str]:
         """Return the names of a stream's consumers."""
-        return await self._names(f"CONSUMER.NAMES.{stream}", {})
+        return await self._list_names(f"CONSUMER.NAMES.{stream}", {})
 
-    async def _names(self, subject: str, query: dict[str, str]) -> list[str]:
+    async def _list_names(self, subject: str, query: dict[str, str]) -> list[str]:
+        """Return the names from all pages of a listing."""
         names: list[str] = []
         while True:
-            (page,) = await self._call_each(subject, [{**query, "offset": len(names)}], _Names)
-            more = [] if page is None else page.streams or page.consumers or []
-            names += more
-            if page is None or not more or len(names) >= page.total:
+            (page,) = await self._call_each(subject, [{**query, "offset": len(names)}], _NamesPage)
+            page_names = [] if page is None else page.streams or page.consumers or []
+            names += page_names
+            if page is None or not page_names or len(names) >= page.total:
                 return names
 
-    async def subjects(self, stream: str, pattern: str) -> dict[str, int]:
+    async def subject_counts(self, stream: str, pattern: str) -> dict[str, int]:
         """Return the number of messages at each subject that matches."""
-        found: dict[str, int] = {}
+        counts: dict[str, int] = {}
         while True:
-            query = {"subjects_filter": pattern, "offset": len(found)}
+            query = {"subjects_filter": pattern, "offset": len(counts)}
             (page,) = await self._call_each(f"STREAM.INFO.{stream}", [query], StreamInfo)
-            before = len(found)
-            found |= (page.state.subjects if page else None) or {}
-            if page is None or len(found) == before or len(found) >= page.total:
-                return found
+            previous_count = len(counts)
+            counts |= (page.state.subjects if page else None) or {}
+            if page is None or len(counts) == previous_count or len(counts) >= page.total:
+                return counts
 
     async def get(
         self, stream: str, queries: Sequence[dict[str, object]], timeout: float | None = None
-    ) -> list[Stored | None]:
+    ) -> list[StoredMessage | None]:
         """Return one message for each query, which has ``seq``, ``last_by_subj`` or ``next_by_subj``."""
         return [
-            one.message if one else None
-            for one in await self._call_each(f"STREAM.MSG.GET.{stream}", queries, _Found, timeout)
+            response.message if response else None
+            for response in await self._call_each(f"STREAM.MSG.GET.{stream}", queries, _MessageResponse, timeout)
         ]
 
-    async def scan(self, stream: str, filters: Sequence[str], after: int, last: int) -> AsyncGenerator[Stored, None]:
-        """Yield the messages that match a filter, behind the sequence `after` and up to `last`. It takes nothing.
+    async def scan(
+        self, stream: str, filters: Sequence[str], after: int, last: int
+    ) -> AsyncGenerator[StoredMessage, None]:
+        """Yield the messages that match a filter, with sequences above `after` and up to `last`. It consumes nothing.
 
         The server skips gaps for one message per request. Where there are no gaps, many are read together.
         """
-        together = 1
+        batch_size = 1
         while after < last:
-            queries: list[dict[str, object]] = [{"seq": after + 1, "next_by_subj": one} for one in filters]
-            first = min(filter(None, await self.get(stream, queries)), key=lambda one: one.seq, default=None)
+            queries: list[dict[str, object]] = [{"seq": after + 1, "next_by_subj": pattern} for pattern in filters]
+            first = min(filter(None, await self.get(stream, queries)), key=lambda stored: stored.seq, default=None)
             if first is None or first.seq > last:
                 return
-            after = min(first.seq + together - 1, last)
-            rest = await self.get(stream, [{"seq": seq} for seq in range(first.seq + 1, after + 1)])
-            found = [one for one in (first, *rest) if one and any(covers(pattern, one.subject) for pattern in filters)]
-            together = min(2 * len(found), 32) or 1
-            for one in found:
-                yield one
+            after = min(first.seq + batch_size - 1, last)
+            following = await self.get(stream, [{"seq": seq} for seq in range(first.seq + 1, after + 1)])
+            matches = [
+                stored
+                for stored in (first, *following)
+                if stored and any(covers(pattern, stored.subject) for pattern in filters)
+            ]
+            batch_size = min(2 * len(matches), 32) or 1
+            for stored in matches:
+                yield stored

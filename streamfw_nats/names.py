@@ -10,15 +10,15 @@ from typing import Final
 from streamfw.broker import REPLY_PREFIX, Route, Subscription
 from streamfw.brokerkit import Headers, is_unasked_copy
 from streamfw.message import ORIGIN
-from streamfw.util.conversions import set_values
+from streamfw.util.conversions import unwrap_enum_fields
 
-INBOXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
+INBOX_PREFIXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
 """The prefixes of subjects for replies and broadcasts, which no stream stores."""
-PLACEHOLDER: Final = "streamfw-placeholder"
-_LONGEST: Final = 255  # bytes in the name of a stream or consumer
+PLACEHOLDER: Final = "streamfw-placeholder"  # the consumer that keeps a stream's messages until it has a group
+_MAX_NAME_BYTES: Final = 255  # of a stream or consumer
 _SUBJECT: Final = re.compile(r"[^\s.\0-\x1f\x7f\ud800-\udfff]+(\.[^\s.\0-\x1f\x7f\ud800-\udfff]+)*")
 _WILDCARD: Final = re.compile(r"(^|\.)[*>](\.|$)")
-_ASSET: Final = re.compile(r"[^\s.*>/\\\0-\x1f\x7f\ud800-\udfff]{1,255}")
+_STREAM_OR_CONSUMER_NAME: Final = re.compile(r"[^\s.*>/\\\0-\x1f\x7f\ud800-\udfff]{1,255}")
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class NatsConsumer:
     keeps_names = True  # tells `TestApp` that a message has its subject as its name
 
     def __post_init__(self) -> None:
-        set_values(self, "subject", "stream", "durable")
+        unwrap_enum_fields(self, "subject", "stream", "durable")
 
     @property
     def name(self) -> str:
@@ -48,10 +48,10 @@ class NatsConsumer:
         return self.durable if _WILDCARD.search(self.subject) else self.subject
 
     def route(self, name: str) -> Route | None:
-        """See `Routed`."""
+        """Return the test for messages with this name, or None if the subject does not cover it; see `Routed`."""
         if not covers(self.subject, name):
             return None
-        return lambda _key, headers: not is_unasked_letter(self.subject, name, headers)
+        return lambda _key, headers: not is_stray_dead_letter(self.subject, name, headers)
 
     def queue_of(self, group: str) -> Hashable:
         """See `NamesQueue`."""
@@ -60,20 +60,22 @@ class NatsConsumer:
 
 def covers(pattern: str, subject: str) -> bool:
     """Return whether a filter matches a subject. ``*`` stands for one token, and a final ``>`` for one or more."""
-    wanted = pattern.split(".")
+    pattern_tokens = pattern.split(".")
     tokens = subject.split(".")
-    if wanted[-1] == ">" and len(tokens) >= len(wanted):
-        wanted[-1:] = ["*"] * (len(tokens) - len(wanted) + 1)
-    return len(wanted) == len(tokens) and all(one in ("*", token) for one, token in zip(wanted, tokens, strict=True))
+    if pattern_tokens[-1] == ">" and len(tokens) >= len(pattern_tokens):
+        pattern_tokens[-1:] = ["*"] * (len(tokens) - len(pattern_tokens) + 1)
+    return len(pattern_tokens) == len(tokens) and all(
+        expected in ("*", token) for expected, token in zip(pattern_tokens, tokens, strict=True)
+    )
 
 
-def is_unasked_letter(pattern: str, subject: str, headers: Headers) -> bool:
+def is_stray_dead_letter(pattern: str, subject: str, headers: Headers) -> bool:
     """Return whether a message is a dead letter that only a wildcard matches. Retries have no subject of their own."""
     return ORIGIN in headers and is_unasked_copy(pattern, subject, headers, _any_covers)
 
 
 def _any_covers(filters: str, subject: str) -> bool:
-    """`filters` are separated by spaces, which no subject has."""
+    """Return whether any filter matches. `filters` are separated by spaces, which no subject has."""
     return any(covers(pattern, subject) for pattern in filters.split())
 
 
@@ -85,7 +87,7 @@ def is_filter(text: str) -> bool:
     return bool(_SUBJECT.fullmatch(text)) and not re.search(r"[^.][*>]|\*[^.]|>.|[,\[\"']", text)
 
 
-def escaped(text: str) -> str:
+def escape_name(text: str) -> str:
     """Return a text as a part of a stream's or consumer's name, or of a key. These allow few characters and no dots.
 
     A dot becomes ``_``. Each byte of any other special character becomes ``=`` and two hexadecimal digits.
@@ -94,31 +96,31 @@ def escaped(text: str) -> str:
     return re.sub(rb"[^a-zA-Z0-9.-]", lambda match: b"=%02X" % match[0][0], raw).decode().replace(".", "_")
 
 
-def _unescaped(text: str) -> str:
+def _unescape_name(text: str) -> str:
     raw = re.sub(rb"=([0-9A-F]{2})", lambda match: bytes([int(match[1], 16)]), text.replace("_", ".").encode())
     return raw.decode("utf-8", "replace")
 
 
-def stream_of(name: str) -> str:
+def stream_name_of(name: str) -> str:
     """Return the name of the stream that streamfw creates for a name."""
-    return f"streamfw-{escaped(name)}"
+    return f"streamfw-{escape_name(name)}"
 
 
-def durable_of(name: str, group: str) -> str:
+def durable_name_of(name: str, group: str) -> str:
     """Return the name of a group's consumer. It includes `name`, because a stream may cover several."""
-    return f"{escaped(name)}=={escaped(group)}"
+    return f"{escape_name(name)}=={escape_name(group)}"
 
 
 def placeholder_of(stream: str, name: str) -> str:
     """Return the name of the consumer that keeps the messages of a name without a group."""
-    return PLACEHOLDER if stream == stream_of(name) else durable_of(name, "")
+    return PLACEHOLDER if stream == stream_name_of(name) else durable_name_of(name, "")
 
 
 def name_and_group(durable: str) -> tuple[str, str] | None:
-    """The inverse of `durable_of`. None for any other consumer."""
+    """Return the name and the group of a consumer that `durable_name_of` has named, or None for any other consumer."""
     name, _, group = durable.partition("==")
-    found = _unescaped(name), _unescaped(group)
-    return found if durable_of(*found) == durable else None
+    decoded = _unescape_name(name), _unescape_name(group)
+    return decoded if durable_name_of(*decoded) == durable else None
 
 
 def name_mistake(name: str) -> str | None:
@@ -129,13 +131,13 @@ def name_mistake(name: str) -> str | None:
         return f"{name!r} has a wildcard, which only the subject of a NatsConsumer may have"
     if name.startswith("$"):
         return f"{name!r}: subjects that begin with '$' belong to the server; choose another name"
-    if len(stream_of(name)) > _LONGEST:
-        return f"{name[:60]!r}.. is too long, because the name of its stream would exceed {_LONGEST} bytes"
+    if len(stream_name_of(name)) > _MAX_NAME_BYTES:
+        return f"{name[:60]!r}.. is too long, because the name of its stream would exceed {_MAX_NAME_BYTES} bytes"
     return None
 
 
-def mistakes_of(subscription: Subscription) -> Iterator[str]:
-    """See `Broker.mistakes`."""
+def subscription_mistakes(subscription: Subscription) -> Iterator[str]:
+    """Yield what is wrong with the names of a subscription, as sentences; see `Broker.mistakes`."""
     source = subscription.source
     dead_letter = subscription.dead_letter
     if isinstance(source, NatsConsumer):
@@ -145,8 +147,10 @@ def mistakes_of(subscription: Subscription) -> Iterator[str]:
     elif mistake := name_mistake(subscription.name):
         yield mistake
         return
-    elif len(durable_of(subscription.name, subscription.group)) > _LONGEST:
-        yield f"its name and group are too long, because the name of their consumer would exceed {_LONGEST} bytes"
+    elif len(durable_name_of(subscription.name, subscription.group)) > _MAX_NAME_BYTES:
+        yield (
+            f"its name and group are too long, because the name of their consumer would exceed {_MAX_NAME_BYTES} bytes"
+        )
     if dead_letter is not None and (mistake := name_mistake(dead_letter)):
         yield f"dead_letter={mistake}"
 
@@ -155,7 +159,7 @@ def _consumer_mistakes(source: NatsConsumer, dead_letter: str | None) -> Iterato
     if not _SUBJECT.fullmatch(source.subject):
         yield f"NatsConsumer({source.subject!r}): a subject is words without white space, joined by single dots"
     for option, value in (("stream", source.stream), ("durable", source.durable)):
-        if not _ASSET.fullmatch(value):
+        if not _STREAM_OR_CONSUMER_NAME.fullmatch(value):
             yield f"{option}={value!r}: a name without dots, slashes, wildcards or spaces is needed"
     if dead_letter is not None and covers(source.subject, dead_letter):
         yield f"{source.subject!r} covers its own dead letters at {dead_letter!r}: set dead_letter= to another subject"

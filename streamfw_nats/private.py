@@ -1,4 +1,7 @@
-"""The private names of nats-py that this package uses."""
+"""`RawClient`, the only code of this package that uses private names of nats-py.
+
+`RAW_MESSAGES` checks that they exist.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,10 @@ class RawClient(Client):
         self.receive(sid, subject, reply, data, headers)
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        """Before 2.17, nats-py ignores its option ``tls`` and sends the password, unless the server demands TLS."""
+        """Insist on TLS if it is configured.
+
+        Before 2.17, nats-py ignores its option ``tls`` and sends the password, unless the server demands TLS.
+        """
         if initial_connection and "tls" in self.options:
             if not info.get("tls_required") and not info.get("tls_available"):
                 raise SecureConnWantedError
@@ -45,7 +51,9 @@ class RawClient(Client):
         await super()._process_info(info, initial_connection)
 
     async def close(self) -> None:
-        """nats-py 2.15 fails an assertion if `connect` has not come far enough to open anything."""
+        """Close the client if it has a transport. nats-py 2.15 fails an assertion if `connect` has not come far enough
+        to open anything.
+        """
         if self._transport is not None:
             await super().close()
 

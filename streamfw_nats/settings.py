@@ -12,7 +12,7 @@ from streamfw.brokerkit import BrokerOptions, Secret, UrlReader, range_mistakes,
 from .names import is_filter, name_mistake
 
 MAX_HEADERS: Final = 65_535  # bytes that a stream stores
-MAX_BODY: Final = 960 * 1024  # the default ``max_payload``, without room for the headers of a dead letter
+MAX_BODY: Final = 960 * 1024  # the default ``max_payload``, less 64 KiB for the headers of a dead letter
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
@@ -61,7 +61,7 @@ _RANGES: Final = {
     "replicas": (1, 5),
     "max_body": (1, 64 * 1024 * 1024),
 }
-_READER: Final = UrlReader(
+_URL_READER: Final = UrlReader(
     Settings,
     ports={"nats": 4222, "nats+tls": 4222},
     secure="nats+tls",
@@ -87,16 +87,16 @@ def _mistakes(settings: Settings) -> Iterator[str]:
 
 def _login_mistakes(settings: Settings) -> Iterator[str]:
     logins = {"creds": settings.creds, "nkeys_seed": settings.nkeys_seed, "a password or token": settings.password}
-    given = [name for name, value in logins.items() if value]
-    if len(given) > 1:
-        yield f"{' together with '.join(given)}: give only one"
+    configured = [name for name, value in logins.items() if value]
+    if len(configured) > 1:
+        yield f"{' together with '.join(configured)}: give only one"
     if settings.creds is not None and not os.path.isfile(settings.creds):
         yield "creds: the path of a credentials file is needed"  # not shown, because it may be the file's content
     if settings.nkeys_seed is not None and not os.path.isfile(settings.nkeys_seed):
         yield "nkeys_seed: the path of a file with the seed is needed"
 
 
-def in_one_form(url: str) -> str:
+def normalize_url(url: str) -> str:
     """Rewrite the forms of other clients: ``tls://``, and a list that repeats the scheme and perhaps the login."""
     url = re.sub(r"(^\s*|, *)tls://", r"\1nats+tls://", url, flags=re.IGNORECASE)
     match = re.match(r"\s*(nats(?:\+tls)?://)([^/?#@]*@)?", url)
@@ -106,13 +106,13 @@ def in_one_form(url: str) -> str:
     return match[0] + re.sub(repeated, ",", url[match.end() :])
 
 
-def parsed(url: str, options: Mapping[str, object]) -> Settings:
+def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options. Raises `ValueError`, which names the option."""
     if re.match(r"\s*wss?://", url, re.IGNORECASE):
         raise ValueError("url: WebSocket is not supported; use nats:// or tls:// with the client port, usually 4222")
     has_password = options.get("password") or options.get("password_file") or "password" in url.partition("?")[2]
     if re.match(r"[^/]*//[^:/?@]+@", url) and not has_password:  # messages show whatever stands in the user's place
         raise ValueError("url: a user needs a password, and a token needs a colon before it: nats://:TOKEN@host")
-    values = _READER.read(url, options)
+    values = _URL_READER.read(url, options)
     values["password"] = Secret(values.get("password") or None, values.get("password_file")) or None
     return Settings(**values)

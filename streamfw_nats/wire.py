@@ -21,9 +21,9 @@ from streamfw.brokerkit import BrokerError, BrokerUnavailable
 from .errors import Forbidden, NoResponders, Unanswered, login_failure
 from .private import RawClient
 
-Answer: TypeAlias = bytes | BrokerError
-_CLOSING: Final = 1.0  # seconds; before 2.17, nats-py waits for ever after a failed handshake of TLS
-_DENIED: Final = re.compile(r'permissions violation for (\w+) to "(.*?)"')
+Reply: TypeAlias = bytes | BrokerError
+_CLOSE_TIMEOUT_SECONDS: Final = 1.0  # before 2.17, nats-py waits for ever after a failed handshake of TLS
+_PERMISSION_VIOLATION: Final = re.compile(r'permissions violation for (\w+) to "(.*?)"')
 
 
 class Request(NamedTuple):
@@ -37,16 +37,16 @@ class Request(NamedTuple):
 class Listener(NamedTuple):
     """A subscription. `receive` gets the subject, the reply subject, the body and the headers of each message.
 
-    `fail` is called when the connection breaks, or when the user may not use `subject` or publish to `asks`.
+    `fail` is called when the connection breaks, or when the user may not use `subject` or publish to `request_subject`.
     """
 
     subject: bytes
     receive: Callable[[bytes, bytes, bytes, bytes | None], None]
     fail: Callable[[BrokerError], None]
-    asks: bytes = b""
+    request_subject: bytes = b""
 
 
-def command(request: Request, reply: bytes = b"") -> bytes:
+def publish_command(request: Request, reply: bytes = b"") -> bytes:
     """Return the command that publishes a message."""
     subject, body, headers = request
     if not headers:
@@ -59,41 +59,47 @@ def status_of(headers: bytes | None) -> str:
     return (headers or b"").partition(b"\r\n")[0].removeprefix(b"NATS/1.0").strip().decode(errors="replace")
 
 
-class _Round:
-    """Requests that were sent together, and the answers so far by their place."""
+class _RequestBatch:
+    """Requests that were sent together, and the replies so far by their index."""
 
     def __init__(self, requests: Sequence[Request]) -> None:
         self.requests = requests
-        self.answers: dict[int, Answer] = {}
-        self.complete = asyncio.get_running_loop().create_future()
+        self.replies: dict[int, Reply] = {}
+        self.all_replied = asyncio.get_running_loop().create_future()
 
-    def answer(self, place: int, answer: Answer) -> None:
-        self.answers.setdefault(place, answer)
-        if len(self.answers) == len(self.requests) and not self.complete.done():
-            self.complete.set_result(None)
+    def record_reply(self, index: int, reply: Reply) -> None:
+        self.replies.setdefault(index, reply)
+        if len(self.replies) == len(self.requests) and not self.all_replied.done():
+            self.all_replied.set_result(None)
 
-    def end(self, answer: Answer) -> None:
-        for place in range(len(self.requests)):
-            self.answer(place, answer)
+    def record_remaining(self, reply: Reply) -> None:
+        """Give this reply to each request that has none yet."""
+        for index in range(len(self.requests)):
+            self.record_reply(index, reply)
 
 
 class Wire:
-    """`server` names the server in errors. `broken` is the reason why the connection has ended, or None."""
+    """A connection that sends commands of the NATS protocol, and matches replies to their requests.
+
+    `server` names the server in errors. `broken` is the reason why the connection has ended, or None.
+    """
 
     def __init__(self, host: str, port: int, inbox_prefix: str | None = None, domain: str | None = None) -> None:
         self.server = f"NATS at {host}:{port}"
         self.broken: BrokerError | None = None
+        # The prefix of the subjects at which this connection gets replies.
         self.inbox = f"{inbox_prefix or '_INBOX'}.{secrets.token_hex(11)}".encode()
         self._domain = domain
         self._ping = Request(self.inbox + b".ping.0")  # a PING of nats-py would overtake our commands
         self._url = f"nats://{host}:{port}"
         self._client = RawClient(self._receive)
-        self._numbers = count(1)
-        self._listeners: dict[int, Listener] = {}
-        self._rounds: dict[bytes, _Round] = {}
-        self._unsent: list[bytes] = []
-        self._received = 0
-        self._first_error: Exception | None = None
+        self._ids = count(1)  # of subscriptions and of request batches
+        self._listeners: dict[int, Listener] = {}  # by the id of the subscription
+        # Those that wait for replies, by the token in their reply subjects.
+        self._batches: dict[bytes, _RequestBatch] = {}
+        self._unsent: list[bytes] = []  # the commands of this iteration of the event loop
+        self._received_count = 0  # messages of any kind, as a sign of life
+        self._first_error: Exception | None = None  # of nats-py, to explain a failed login
 
     @property
     def max_payload(self) -> int:
@@ -112,8 +118,8 @@ class Wire:
             await self._client.connect(
                 self._url,
                 name="streamfw",
-                error_cb=self._note_error,
-                closed_cb=self._note_end,
+                error_cb=self._on_error,
+                closed_cb=self._on_closed,
                 allow_reconnect=False,
                 max_reconnect_attempts=1,  # otherwise it tries a closed port for two minutes
                 reconnect_time_wait=0,
@@ -122,23 +128,23 @@ class Wire:
             )
         except (OSError, RuntimeError, nats.errors.Error) as error:  # on a closed socket, uvloop raises RuntimeError
             raise login_failure(self._first_error or error, self.server) from None
-        self.listen(Listener(self.inbox + b".*.*", self._answered, self.drop))
+        self.subscribe(Listener(self.inbox + b".*.*", self._on_reply, self.abort))
 
     async def close(self) -> None:
         """End the connection, and the tasks of nats-py."""
-        self.drop(Unanswered(f"the connection to {self.server} was closed"))
+        self.abort(Unanswered(f"the connection to {self.server} was closed"))
         with suppress(TimeoutError, OSError, nats.errors.Error):
-            async with asyncio.timeout(_CLOSING):
+            async with asyncio.timeout(_CLOSE_TIMEOUT_SECONDS):
                 await self._client.close()
 
-    def drop(self, error: BrokerError) -> None:
+    def abort(self, error: BrokerError) -> None:
         """End the connection at once, and fail everything that waits on it."""
         if self.broken is not None:
             return
         self.broken = error
         self._client.abort()
-        for waiting in self._rounds.values():
-            waiting.end(error)
+        for batch in self._batches.values():
+            batch.record_remaining(error)
         for listener in list(self._listeners.values()):
             listener.fail(error)
 
@@ -151,7 +157,7 @@ class Wire:
         return b"$JS.%b.API.%b" % (self._domain.encode(), subject.removeprefix(b"$JS.API."))
 
     def send(self, commands: bytes) -> None:
-        """Send commands in order. Those of one turn of the event loop share a system call."""
+        """Send commands in order. Those of one iteration of the event loop share a system call."""
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._write)
         self._unsent.append(commands)
@@ -160,9 +166,9 @@ class Wire:
         self._client.write(b"".join(self._unsent))
         self._unsent.clear()
 
-    def listen(self, listener: Listener) -> int:
+    def subscribe(self, listener: Listener) -> int:
         """Subscribe, and return the id of the subscription."""
-        sid = next(self._numbers)
+        sid = next(self._ids)
         self._listeners[sid] = listener
         self.send(b"SUB %b %d\r\n" % (listener.subject, sid))
         return sid
@@ -171,95 +177,112 @@ class Wire:
         """End a subscription on the server. Its listener still gets the messages that are on their way."""
         self.send(b"UNSUB %d\r\n" % sid)
 
-    def forget(self, sid: int) -> None:
+    def drop_subscription(self, sid: int) -> None:
         """End a subscription, and drop the messages that are on their way."""
         self.unsubscribe(sid)
         self._listeners.pop(sid, None)
 
-    async def ask(self, request: Request, timeout: float) -> bytes:
-        """Return the body of the answer. Raises `BrokerError`."""
-        (answer,) = await self.ask_all([request], timeout)
-        if isinstance(answer, BrokerError):
-            raise type(answer)(str(answer))  # a copy, because several callers may have the same error
-        return answer
+    async def request_one(self, request: Request, timeout: float) -> bytes:
+        """Send a request, and return the body of its reply. Raises `BrokerError`."""
+        (reply,) = await self.request_each([request], timeout)
+        if isinstance(reply, BrokerError):
+            raise type(reply)(str(reply))  # a copy, because several callers may have the same error
+        return reply
 
-    async def ask_all(self, requests: Sequence[Request], timeout: float) -> list[Answer]:
-        """Send requests in order, and return their answers. Give up after `timeout` seconds without one."""
-        return await self._exchange(requests, timeout, awaits_answers=True)
+    async def request_each(self, requests: Sequence[Request], timeout: float) -> list[Reply]:
+        """Send requests in order, and return their replies. Give up after `timeout` seconds without one."""
+        return await self._exchange(requests, timeout, awaits_replies=True)
 
-    async def tell_all(self, messages: Sequence[Request], timeout: float) -> list[Answer]:
-        """Send messages whose receivers do not answer. Return the server's refusal of each, or empty bytes."""
-        return await self._exchange(messages, timeout, awaits_answers=False)
+    async def notify_all(self, messages: Sequence[Request], timeout: float) -> list[Reply]:
+        """Send messages whose receivers do not reply.
 
-    async def send_all(self, messages: Sequence[Request], timeout: float, reply: bytes = b"") -> list[Answer]:
-        """Like `tell_all`, with the caller's reply subject or none. So a missing receiver is no refusal."""
-        return await self._exchange(messages, timeout, awaits_answers=False, reply=reply)
+        Return the server's refusal of each, such as `NoResponders`, or empty bytes.
+        """
+        return await self._exchange(messages, timeout, awaits_replies=False)
+
+    async def publish_all(self, messages: Sequence[Request], timeout: float, reply: bytes = b"") -> list[Reply]:
+        """Like `notify_all`, with the caller's reply subject or none. So a missing receiver is no refusal."""
+        return await self._exchange(messages, timeout, awaits_replies=False, reply=reply)
 
     async def ping(self, timeout: float) -> None:
         """Wait until the server has read all earlier commands. Raises `BrokerError`."""
-        await self.ask(self._ping, timeout)
+        await self.request_one(self._ping, timeout)
 
     async def _exchange(
-        self, requests: Sequence[Request], timeout: float, awaits_answers: bool, reply: bytes | None = None
-    ) -> list[Answer]:
+        self, requests: Sequence[Request], timeout: float, awaits_replies: bool, reply: bytes | None = None
+    ) -> list[Reply]:
+        """Send requests together, and return the reply or the error of each.
+
+        `timeout` limits the time without any further reply. `reply` replaces our own reply subjects. Without
+        `awaits_replies`, a ping follows, and its reply ends the wait.
+        """
         if self.broken is not None:
             error = BrokerUnavailable(str(self.broken)) if self.broken.transient else self.broken
             return [error] * len(requests)
-        token = b"%d" % next(self._numbers)
-        waiting = _Round(requests)
-        self._rounds[token] = waiting
+        token = b"%d" % next(self._ids)
+        batch = _RequestBatch(requests)
+        self._batches[token] = batch
         if self._domain is not None:
-            requests = [one._replace(subject=self.in_domain(one.subject)) for one in requests]
+            requests = [request._replace(subject=self.in_domain(request.subject)) for request in requests]
         if reply is None:
-            commands = [command(one, b"%b.%b.%d" % (self.inbox, token, at)) for at, one in enumerate(requests)]
+            commands = [
+                publish_command(request, b"%b.%b.%d" % (self.inbox, token, i)) for i, request in enumerate(requests)
+            ]
         else:
-            commands = [command(one, reply) for one in requests]
+            commands = [publish_command(request, reply) for request in requests]
         self.send(b"".join(commands))
         try:
-            if not awaits_answers:  # a refusal comes before the answer to a later command
-                (last,) = await self.ask_all([self._ping], timeout)
-                waiting.end(last)
-            while len(waiting.answers) < len(requests):
-                answered = len(waiting.answers)
-                received = self._received
-                await asyncio.wait([waiting.complete], timeout=timeout)
-                if len(waiting.answers) == answered:
-                    self._give_up(waiting, timeout, is_dead=self._received == received)
+            if not awaits_replies:  # a refusal comes before the reply to a later command
+                (ping_reply,) = await self.request_each([self._ping], timeout)
+                batch.record_remaining(ping_reply)
+            while len(batch.replies) < len(requests):
+                reply_count = len(batch.replies)
+                received = self._received_count
+                await asyncio.wait([batch.all_replied], timeout=timeout)
+                if len(batch.replies) == reply_count:
+                    self._time_out(batch, timeout, is_dead=self._received_count == received)
         finally:
-            del self._rounds[token]
-        return [waiting.answers[place] for place in range(len(requests))]
+            del self._batches[token]
+        return [batch.replies[i] for i in range(len(requests))]
 
-    def _give_up(self, waiting: _Round, timeout: float, is_dead: bool) -> None:
-        subject = waiting.requests[0].subject.decode()
+    def _time_out(self, batch: _RequestBatch, timeout: float, is_dead: bool) -> None:
+        """Fail the requests that have no reply. If nothing at all has arrived (`is_dead`), abort the connection too."""
+        subject = batch.requests[0].subject.decode()
         error = Unanswered(f"{self.server} has not answered {subject} within {timeout:g} s")
-        waiting.end(error)
+        batch.record_remaining(error)
         if is_dead:
-            self.drop(error)
+            self.abort(error)
 
     # -- receiving
 
     def _receive(self, sid: int, subject: bytes, reply: bytes, body: bytes, headers: bytes | None) -> None:
-        self._received += 1
+        self._received_count += 1
         if (listener := self._listeners.get(sid)) is not None and self.broken is None:
             listener.receive(subject, reply, body, headers)
 
-    def _answered(self, subject: bytes, reply: bytes, body: bytes, headers: bytes | None) -> None:
-        if subject == self._ping.subject and reply.startswith(self.inbox):  # it is its own answer
+    def _on_reply(self, subject: bytes, reply: bytes, body: bytes, headers: bytes | None) -> None:
+        """Record a message at ``INBOX.TOKEN.INDEX`` as the reply to that request of that batch."""
+        if subject == self._ping.subject and reply.startswith(self.inbox):  # a ping is its own reply
             subject = reply
-        _, token, place = subject.rsplit(b".", 2)
-        waiting = self._rounds.get(token)
-        if waiting is None or not place.isdigit() or int(place) >= len(waiting.requests):
+        _, token, index = subject.rsplit(b".", 2)
+        batch = self._batches.get(token)
+        if batch is None or not index.isdigit() or int(index) >= len(batch.requests):
             return
         if headers and (status := status_of(headers)):
-            asked = waiting.requests[int(place)].subject.decode()
-            kind = NoResponders if status.startswith("503") else BrokerUnavailable
-            waiting.answer(int(place), kind(f"{self.server}: nothing answers at {asked} (status {status})"))
+            request_subject = batch.requests[int(index)].subject.decode()
+            error_type = NoResponders if status.startswith("503") else BrokerUnavailable
+            batch.record_reply(
+                int(index), error_type(f"{self.server}: nothing answers at {request_subject} (status {status})")
+            )
         else:
-            waiting.answer(int(place), body)
+            batch.record_reply(int(index), body)
 
-    async def _note_error(self, error: Exception) -> None:
-        """A denied request would only time out. The server names its subject here, and nats-py lowers the case."""
-        denied = _DENIED.search(str(error))
+    async def _on_error(self, error: Exception) -> None:
+        """Fail the requests and listeners that a permissions violation names, which would otherwise only time out.
+
+        The server names the subject in its error, and nats-py lowers the case. Of other errors, the first is kept.
+        """
+        denied = _PERMISSION_VIOLATION.search(str(error))
         if denied is None:
             self._first_error = self._first_error or error
             return
@@ -273,22 +296,24 @@ class Wire:
                 f"{advice}docs/brokers/nats.md lists the rights"
             )
 
-        asked = [
-            (waiting, place, subject)
-            for waiting in self._rounds.values()
-            for place, request in enumerate(waiting.requests)
+        denied_requests = [
+            (batch, index, subject)
+            for batch in self._batches.values()
+            for index, request in enumerate(batch.requests)
             for subject in (request.subject, self.in_domain(request.subject))  # a server in the domain names the first
-            if place not in waiting.answers and subject.decode().lower() == denied[2]
+            if index not in batch.replies and subject.decode().lower() == denied[2]
         ]
-        is_clear = len({subject for _, _, subject in asked}) == 1
-        for waiting, place, subject in asked:
+        is_unambiguous = len({subject for _, _, subject in denied_requests}) == 1
+        for batch, index, subject in denied_requests:
             error = refusal(subject)
-            waiting.answer(place, error if is_clear else Unanswered(f"{error} (or the same in another case)"))
+            batch.record_reply(index, error if is_unambiguous else Unanswered(f"{error} (or the same in another case)"))
         for listener in list(self._listeners.values()):
-            for subject in dict.fromkeys((listener.subject, listener.asks, self.in_domain(listener.asks))):
+            for subject in dict.fromkeys(
+                (listener.subject, listener.request_subject, self.in_domain(listener.request_subject))
+            ):
                 if subject.decode().lower() == denied[2]:
                     listener.fail(refusal(subject))
 
-    async def _note_end(self) -> None:
+    async def _on_closed(self) -> None:
         reason = str(self._client.last_error or "closed by the server").removeprefix("nats: ")
-        self.drop(Unanswered(f"the connection to {self.server} broke: {reason}"))
+        self.abort(Unanswered(f"the connection to {self.server} broke: {reason}"))

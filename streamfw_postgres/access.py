@@ -1,4 +1,4 @@
-"""The sessions through which the members of a `PostgresConnection` reach the database."""
+"""The database sessions of one `PostgresConnection`, which all its stores, sources and commands share."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from streamfw.contracts.store.few_connections import Purpose
 from streamfw.contracts.supervisor import Supervisor
 
 from .consume.statements import Statements
-from .limits import QUICK, SLOW
-from .schema.migrate import require
-from .schema.migrations import Part
+from .limits import QUICK_POOL_SIZE, SLOW_POOL_SIZE
+from .schema.migrate import require_tables
+from .schema.migrations import MigrationSeries
 from .sessions.database import Database
 from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool, SharedConnection
 from .settings import Settings
 
-PATIENT: Final = 120.0
+ADMIN_TIMEOUT_SECONDS: Final = 120.0
 """The timeout, in seconds, of statements that read whole queues."""
 
 
-class Access:
-    """The sessions of one connection to the broker. Each session is opened when it is first used.
+class DatabaseAccess:
+    """Owns the sessions of one connection to the broker. Each session is opened when it is first used.
 
-    A *role* runs the statements of one purpose, one after another. A dedicated role has a session of its own, and a
-    shared role borrows a session from a pool for each call.
+    Callers get a *connection* that runs the statements of one purpose, one after another. A dedicated connection has a
+    session of its own, and a shared connection borrows a session from a pool for each call.
 
-    - `check_open` raises `BrokerClosed` after the connection was closed. `tasks` is its supervisor.
-    - `publishing` is the role that publishes, and `patient` is the role for commands and other slow work.
-    - `purpose` says what the connection is for in an app without handlers, which uses few sessions. In other apps it is
+    - `check_open` raises `BrokerClosed` after the `PostgresConnection` was closed. `tasks` is its supervisor.
+    - `publishing` is the connection that publishes, and `admin_connection` is the one for commands and other slow work.
+    - `purpose` says what an app without handlers, which uses few sessions, needs the broker for. In other apps it is
       None.
     """
 
@@ -43,76 +43,83 @@ class Access:
         self.tasks = tasks
         self.statements = Statements(settings.schema)
         timeout = settings.command_timeout
-        self.quick = SessionPool("claiming and settling", database.connect, QUICK, timeout)
-        self._slow = SessionPool("slow work", database.connect, SLOW, timeout)
-        self.renewing = SessionPool("renewing", database.connect, 1, timeout)
-        self.pools = self.quick, self._slow, self.renewing
+        self.quick_pool = SessionPool("claiming and settling", database.connect, QUICK_POOL_SIZE, timeout)
+        self._slow_pool = SessionPool("slow work", database.connect, SLOW_POOL_SIZE, timeout)
+        self.renewal_pool = SessionPool("renewing", database.connect, 1, timeout)
+        self.pools = self.quick_pool, self._slow_pool, self.renewal_pool
         self.publishing = DedicatedConnection("publishing", database.connect, timeout)
-        self.patient = self.shared("administration", PATIENT)
+        self.admin_connection = self.new_shared("administration", ADMIN_TIMEOUT_SECONDS)
         self.purpose: Purpose | None = None
-        self._dedicated = [self.publishing]
-        self._checked: set[str] = set()
-        self._checking = asyncio.Lock()  # one check at a time, because each migration opens a further session
+        self._dedicated_connections = [self.publishing]  # the connections that `close` must close
+        self._checked_series: set[str] = set()  # names of the migration series whose tables are up to date
+        self._check_lock = asyncio.Lock()  # one check at a time, because each migration opens a further session
         database.watch.listeners.append(self._forget_checks)
 
-    def _forget_checks(self, is_another: bool) -> None:
-        if is_another:  # it may lack the last migrations
-            self._checked.clear()
+    def _forget_checks(self, is_other_server: bool) -> None:
+        """Check the tables again if a reconnection has reached another server."""
+        if is_other_server:  # it may lack the last migrations
+            self._checked_series.clear()
 
     def use_few_sessions(self, purpose: Purpose) -> None:
         """Let all pools share one session. A relay also publishes on that session, so `publishing` is replaced."""
         self.purpose = purpose
-        self.quick.share_one_session(self._slow, self.renewing)
+        self.quick_pool.share_one_session(self._slow_pool, self.renewal_pool)
         if purpose == "relaying":
             self.publishing.terminate()
-            self.publishing = self.shared("publishing", self.settings.command_timeout)
+            self.publishing = self.new_shared("publishing", self.settings.command_timeout)
 
-    def dedicated(
+    def new_dedicated(
         self,
         name: str,
         timeout: float | None = None,
-        session: dict[str, str] | None = None,
+        session_settings: dict[str, str] | None = None,
         database: Database | None = None,
     ) -> DedicatedConnection:
-        """Return a new role whose statements all run in the same server process.
+        """Return a new connection whose statements all run in the same server process.
 
-        Behind a pooler, that needs `direct_url`.
-
-        `session` has the settings of the session. `database` names another server than the primary.
+        Behind a pooler, that needs `direct_url`. `session_settings` has the server settings for its session. `database`
+        names another server than the primary.
         """
         connect = (database or self.database).connect_direct
-        role = DedicatedConnection(name, connect, timeout or self.settings.command_timeout, session)
-        self._dedicated.append(role)
-        return role
+        connection = DedicatedConnection(name, connect, timeout or self.settings.command_timeout, session_settings)
+        self._dedicated_connections.append(connection)
+        return connection
 
-    def shared(self, name: str, timeout: float | None = None) -> SharedConnection:
-        """Return a new role that borrows a session for each call. With a `timeout`, in seconds, the role borrows from
-        the pool for slow work, so that it does not delay claims and settlements."""
-        return SharedConnection(name, self.quick if timeout is None else self._slow, timeout)
+    def new_shared(self, name: str, timeout: float | None = None) -> SharedConnection:
+        """Return a new connection that borrows a session for each call.
 
-    async def leave(self, role: DedicatedConnection) -> None:
-        """Close a dedicated role that is no longer needed."""
-        self._dedicated.remove(role)
-        await role.close()
+        With a `timeout`, in seconds, it borrows from the pool for slow work, so that it does not delay claims and
+        settlements.
+        """
+        return SharedConnection(name, self.quick_pool if timeout is None else self._slow_pool, timeout)
 
-    async def require(self, part: Part) -> None:
+    async def close_dedicated(self, connection: DedicatedConnection) -> None:
+        """Close a dedicated connection that is no longer needed."""
+        self._dedicated_connections.remove(connection)
+        await connection.close()
+
+    async def require_tables(self, series: MigrationSeries) -> None:
         """Check that the tables of a feature are up to date, or migrate them if the settings allow that. Only the first
-        successful call for a `part` asks the server."""
+        successful call for a `series` asks the server."""
         self.check_open()
-        if part.name in self._checked:
+        if series.name in self._checked_series:
             return
-        async with self._checking:
-            if part.name not in self._checked:
-                await require(self.patient, self.database.connect, self.settings.schema, part, self.settings.migrates)
-                self._checked.add(part.name)
+        async with self._check_lock:
+            if series.name not in self._checked_series:
+                await require_tables(
+                    self.admin_connection, self.database.connect, self.settings.schema, series, self.settings.migrates
+                )
+                self._checked_series.add(series.name)
 
     @property
-    def sent(self) -> int:
+    def statement_count(self) -> int:
         """The number of statements that these sessions have sent."""
-        return sum(role.statements for role in self._dedicated) + sum(pool.statements for pool in self.pools)
+        return sum(connection.statements for connection in self._dedicated_connections) + sum(
+            pool.statements for pool in self.pools
+        )
 
     async def close(self) -> None:
         """Close all sessions."""
         for pool in self.pools:
             pool.close()
-        await asyncio.gather(*(role.close() for role in self._dedicated))
+        await asyncio.gather(*(connection.close() for connection in self._dedicated_connections))

@@ -1,4 +1,4 @@
-"""The address of a Postgres database; see `streamfw.util.addresses`."""
+"""Builds the address of a Postgres database, by which two URLs can be compared; see `streamfw.util.addresses`."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 from streamfw.util.addresses import address
 from streamfw_postgres.sessions.database import EMBEDDED
 
-_LOCAL: Final = frozenset({"", "/run/postgresql", "/var/run/postgresql"})
+_LOCAL_HOSTS: Final = frozenset({"", "/run/postgresql", "/var/run/postgresql"})
 
 
 def database_address(servers: Iterable[tuple[str, int | str]], database: str) -> str:
     """Return the address of a database. A host may be the directory of a socket."""
-    spelt = [("localhost" if host in _LOCAL else quote(host, safe=":[]"), port) for host, port in servers]
-    return address("postgres", spelt, quote(database, safe=""))
+    normalized = [("localhost" if host in _LOCAL_HOSTS else quote(host, safe=":[]"), port) for host, port in servers]
+    return address("postgres", normalized, quote(database, safe=""))
 
 
 def address_of_dsn(dsn: str) -> str:
     """Return the address of a URL. Missing parts come from its query and the environment, as for the driver."""
-    rest = dsn.partition("://")[2].partition("?")[0]
+    location = dsn.partition("://")[2].partition("?")[0]
     if dsn.startswith(EMBEDDED):
-        return f"{EMBEDDED}://{Path(rest).resolve()}"
-    authority, _, path = rest.partition("/")
-    user = unquote(authority.rpartition("@")[0].partition(":")[0]) or _given(dsn, "user")
-    database = unquote(path) or _query(dsn).get("dbname") or _given(dsn, "database") or user
+        return f"{EMBEDDED}://{Path(location).resolve()}"
+    authority, _, path = location.partition("/")
+    user = unquote(authority.rpartition("@")[0].partition(":")[0]) or _parameter_or_env(dsn, "user")
+    database = unquote(path) or _query_parameters(dsn).get("dbname") or _parameter_or_env(dsn, "database") or user
     return database_address(servers_of_dsn(dsn), database)
 
 
@@ -37,21 +37,23 @@ def servers_of_dsn(dsn: str) -> list[tuple[str, int | str]]:
     if dsn.startswith(EMBEDDED):
         return []
     hosts = dsn.partition("://")[2].partition("?")[0].partition("/")[0].rpartition("@")[2]
-    ports = cycle((_given(dsn, "port") or "5432").split(","))
-    return list(map(_server, unquote(hosts or _given(dsn, "host")).split(","), ports))
+    ports = cycle((_parameter_or_env(dsn, "port") or "5432").split(","))
+    return list(map(_host_and_port, unquote(hosts or _parameter_or_env(dsn, "host")).split(","), ports))
 
 
-def _query(dsn: str) -> dict[str, str]:
+def _query_parameters(dsn: str) -> dict[str, str]:
     return dict(parse_qsl(dsn.partition("?")[2]))
 
 
-def _given(dsn: str, name: str) -> str:
-    return _query(dsn).get(name) or os.environ.get(f"PG{name.upper()}", "")
+def _parameter_or_env(dsn: str, name: str) -> str:
+    """Return a parameter from the URL's query, or else from its ``PG..`` environment variable, or else ""."""
+    return _query_parameters(dsn).get(name) or os.environ.get(f"PG{name.upper()}", "")
 
 
-def _server(text: str, port: str) -> tuple[str, int | str]:
+def _host_and_port(text: str, default_port: str) -> tuple[str, int | str]:
+    """Split ``host``, ``host:port`` or ``[IPv6]:port`` into host and port."""
     if text.startswith("["):
         parts = urlsplit(f"//{text}")
-        return parts.hostname or "", parts.port or port
-    host, colon, own = text.partition(":")
-    return (host, own) if colon and own.isdigit() else (text, port)
+        return parts.hostname or "", parts.port or default_port
+    host, colon, port = text.partition(":")
+    return (host, port) if colon and port.isdigit() else (text, default_port)

@@ -6,16 +6,21 @@ from typing import Final
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
 
-from .access import Access
-from .schema.identifiers import placed
+from .access import DatabaseAccess
+from .schema.identifiers import with_schema
 
-_REMOVE: Final = """
+_REMOVE_GROUPS_SQL: Final = """
 delete from {schema}.consumer
 where starts_with(queue, $1) and (grp = $2 or seen_at < now() - $3::float8 * interval '1 s') returning id"""
 
 
-async def remove_listeners(access: Access, group: str, unread: float) -> None:
-    """See `ListenerGroups.remove_listeners`."""
-    role = access.shared("removing listeners")
-    if await role.fetch(placed(_REMOVE, access.settings.schema), BROADCAST_PREFIX, group, unread):
-        await role.fetch(access.statements.orphans)
+async def remove_listeners(access: DatabaseAccess, group: str, unread_seconds: float) -> None:
+    """Remove the broadcast group `group`, and all that were not seen for `unread_seconds` seconds, with their messages.
+
+    See `ListenerGroups.remove_listeners`.
+    """
+    connection = access.new_shared("removing listeners")
+    if await connection.fetch(
+        with_schema(_REMOVE_GROUPS_SQL, access.settings.schema), BROADCAST_PREFIX, group, unread_seconds
+    ):
+        await connection.fetch(access.statements.remove_orphans)

@@ -11,10 +11,10 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription, UnitOfWork
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.routes import Reader, RoutesTables, TableRoutes
 from streamfw.brokerkit.secrets import Password
-from streamfw.codec.row_types import Wanted
+from streamfw.codec.row_types import AcceptedTypes
 from streamfw.component import Component
 from streamfw.contracts.deprecated import released_flags
 from streamfw.contracts.store.outbox import OutboxSources
@@ -24,8 +24,8 @@ from streamfw.outbox.store import OutboxSlots
 from streamfw.util.cancellation import to_its_end
 from streamfw_postgres.publish.emit_slots import EmitSlots
 from streamfw_postgres.publish.statements import PublishStatements
-from streamfw_postgres.schema.migrate import migrated, planned
-from streamfw_postgres.schema.migrations import Part, part_names
+from streamfw_postgres.schema.migrate import apply_migrations, plan_migrations
+from streamfw_postgres.schema.migrations import MigrationSeries, series_names
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.sessions.database import EMBEDDED, Database
 from streamfw_postgres.sessions.pooler import PoolMode
@@ -33,14 +33,14 @@ from streamfw_postgres.sessions.settings import Isolation
 
 from .addresses import address_of_dsn
 from .connection import PostgresConnection
-from .exemptions import differences, exemptions
+from .exemptions import find_differences, find_exemptions
 from .jobs.store import CallerWithJobs
 from .limits import connections_needed, pool_mistakes, slot_mistakes, subscription_mistakes
 from .offsets import OFFSETS
 from .own.inserts import TableInserts
-from .own.opening import SESSIONS
-from .queue import LONGEST_CLAIM, Form, OutboxQueue, Queue, form_of
-from .settings import Settings, parsed
+from .own.opening import SHARED_SESSIONS
+from .queue import MAX_ROWLOCK_CLAIM_SECONDS, Form, OutboxQueue, Queue, form_of
+from .settings import Settings, parse_settings
 from .urls import DRIVERS
 from .wal.change import LogSource, Wal
 from .wal.emitted import EmittedMessages
@@ -49,8 +49,11 @@ if TYPE_CHECKING:
     from .wal.rows import RowDecoder
 
 
-PARTS = (QUEUES, *[Part.read(name) for name in part_names() if name not in (QUEUES.name, OFFSETS.name)])
-"""The tables that `migrate` creates. `PostgresOffsets` creates its own."""
+MIGRATION_SERIES = (
+    QUEUES,
+    *[MigrationSeries.read(name) for name in series_names() if name not in (QUEUES.name, OFFSETS.name)],
+)
+"""The migration series of the tables that `migrate` creates. `PostgresOffsets` creates its own."""
 
 _MAX_BODY = 16 * 1024 * 1024
 
@@ -134,26 +137,26 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         password_file: str | None = None,
         routes: Mapping[str, QueueTable] | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        settings = parsed(url, **given)
+        settings = parse_settings(url, **options)
         self._settings = settings
         self.routes = TableRoutes(routes)
-        self._inserts = TableInserts(settings.max_body, wakes=settings.schema)
+        self._inserts = TableInserts(settings.max_body, wake_schema=settings.schema)
         # The poll guarantees that a delay ends. Notifications and timers usually end it within a millisecond.
-        self._by_leases = msgspec.structs.replace(
+        self._lease_capabilities = msgspec.structs.replace(
             PostgresBroker.capabilities, delay=1.3 * settings.poll, max_body=settings.max_body
         )
-        # A pause begins when its claim ends. Without attempts=, deliveries that a crash has interrupted are not
+        # A retry's delay begins when its claim ends. Without attempts=, deliveries that a crash has interrupted are not
         # counted.
-        self._by_locks = msgspec.structs.replace(
-            self._by_leases,
+        self._rowlock_capabilities = msgspec.structs.replace(
+            self._lease_capabilities,
             settlement="grouped",
-            delay=1.3 * settings.poll + LONGEST_CLAIM,
+            delay=1.3 * settings.poll + MAX_ROWLOCK_CLAIM_SECONDS,
             ordered_by=frozenset(),
             limits=frozenset({"group"}),
         )
-        self._of_the_log = msgspec.structs.replace(
+        self._wal_capabilities = msgspec.structs.replace(
             PostgresBroker.capabilities,
             settlement="positional",
             retry=False,
@@ -169,40 +172,45 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
             max_body=None,
         )
         self._emit_slots = EmitSlots(settings)
+        # By the name and group of a subscription; filled by `decoder`.
         self._row_decoders: dict[tuple[str, str], RowDecoder] = {}
-        self._row_bodies: dict[tuple[str, str], RowBodies] = {}
+        # The same for the subscriptions that read own tables.
+        self._row_bodies: dict[tuple[str, str], RowBodyDecoder] = {}
         self.capabilities = self.capabilities_of(Subscription("any"))
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """An ordered subscription retries in the process, because other rows of the same key would overtake a returned
-        one. The write-ahead log has one reader."""
+        """Return the capabilities for the source and the form of a subscription.
+
+        An ordered subscription retries in the process, because other rows of the same key would overtake a returned
+        one. The write-ahead log has one reader.
+        """
         if isinstance(subscription.source, Shared):
-            return subscription.source.capabilities(self._by_leases)
+            return subscription.source.capabilities(self._lease_capabilities)
         if isinstance(subscription.source, LogSource):
-            return self._of_the_log
+            return self._wal_capabilities
         if isinstance(table := subscription.source, QueueTable):
-            return table.capabilities(self._by_leases, subscription)
+            return table.capabilities(self._lease_capabilities, subscription)
         if form_of(subscription, self._settings.form) == "rowlock" and subscription.ordered_by != "key":
-            counts = "process" if subscription.attempts is None else "durable"
-            return msgspec.structs.replace(self._by_locks, attempts=counts)
+            attempts = "process" if subscription.attempts is None else "durable"
+            return msgspec.structs.replace(self._rowlock_capabilities, attempts=attempts)
         if form_of(subscription, self._settings.form) == "advisory":  # a crash leaves no trace
-            ordered = subscription.ordered_by is not None
-            limits = frozenset() if ordered else self._by_locks.limits
+            is_ordered = subscription.ordered_by is not None
+            limits = frozenset() if is_ordered else self._rowlock_capabilities.limits
             return msgspec.structs.replace(
-                self._by_leases, attempts="process", retry=not ordered, limits=limits, release_keys=True
+                self._lease_capabilities, attempts="process", retry=not is_ordered, limits=limits, release_keys=True
             )
         if subscription.ordered_by is None:
-            return self._by_leases
+            return self._lease_capabilities
         # Order by key together with row locks is refused with its reason, in `mistakes`.
-        return msgspec.structs.replace(self._by_leases, retry=False)
+        return msgspec.structs.replace(self._lease_capabilities, retry=False)
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
         """See `Broker.exemptions_of`."""
-        return list(exemptions(subscription, self.capabilities_of(subscription)))
+        return list(find_exemptions(subscription, self.capabilities_of(subscription)))
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
         """See `Broker.differences_of`."""
-        return dict(differences(subscription, self.capabilities_of(subscription)))
+        return dict(find_differences(subscription, self.capabilities_of(subscription)))
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
@@ -210,8 +218,11 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
 
     def connections(self, subscriptions: Sequence[Subscription]) -> int:
         """See `Broker.connections`."""
-        only_publishes = self.routes and not any(isinstance(one.source, QueueTable) for one in subscriptions)
-        return connections_needed(subscriptions, self._settings) + (SESSIONS if only_publishes else 0)
+        # Publishing into own tables needs their sessions too, which `connections_needed` counts only for readers.
+        only_publishes = self.routes and not any(
+            isinstance(subscription.source, QueueTable) for subscription in subscriptions
+        )
+        return connections_needed(subscriptions, self._settings) + (SHARED_SESSIONS if only_publishes else 0)
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
         """See `Broker.mistakes_of_all`."""
@@ -230,7 +241,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     def slot_source(self, name: str, group: str, options: Mapping[str, object]) -> EmittedMessages:
         """See `OutboxSlots.slot_source`."""
         source = msgspec.structs.replace(self.emitted_source(name), **options)
-        self._emit_slots.note(source, group)
+        self._emit_slots.register(source, group)
         return source
 
     def slot_mistakes(self, options: Mapping[str, object]) -> Iterable[str]:
@@ -242,13 +253,13 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         from .outbox.slot_health import OutboxSlotHealth
 
         slots = sorted({self._emit_slots.slot_of(name, group) for name in names})
-        unnamed = {self.emitted_source(name).slot_of(group) for name in names}
-        return OutboxSlotHealth(store, self._emit_slots, slots, sorted(unnamed.difference(slots)))
+        default_slots = {self.emitted_source(name).slot_of(group) for name in names}
+        return OutboxSlotHealth(store, self._emit_slots, slots, sorted(default_slots.difference(slots)))
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
         """See `Broker.decoder`. Changes of rows are not bytes, and the rows of a table are JSON with any codec."""
         if isinstance(subscription.source, QueueTable) and subscription.source.payload is None:
-            bodies = RowBodies(annotation)
+            bodies = RowBodyDecoder(annotation)
             self._row_bodies[subscription.name, subscription.group] = bodies
             return bodies
         if not isinstance(subscription.source, Wal):
@@ -259,10 +270,17 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         self._row_decoders[subscription.name, subscription.group] = decoder
         return decoder
 
-    def row_fields(self, readers: Sequence[Reader]) -> dict[str, Wanted]:
+    def row_fields(self, readers: Sequence[Reader]) -> dict[str, AcceptedTypes]:
         """Return the columns that the handlers of these tables take, with their classes."""
-        bodies = [self._row_bodies.get((one.name, one.group)) for one in readers if one.table.query is None]
-        return {name: wanted for one in bodies if one is not None for name, wanted in one.fields.items()}
+        decoders = [
+            self._row_bodies.get((reader.name, reader.group)) for reader in readers if reader.table.query is None
+        ]
+        return {
+            name: column_type
+            for decoder in decoders
+            if decoder is not None
+            for name, column_type in decoder.fields.items()
+        }
 
     def caller_transaction(self, connection: object) -> UnitOfWork:
         """See `CallerTransactions.caller_transaction`."""
@@ -279,15 +297,15 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         return f"{address_of_dsn(self._settings.dsn)}?schema={self.schema}"
 
     def missing_data(self) -> str | None:
-        """Return the directory of an embedded database that does not exist yet. Commands that only look stop then."""
-        scheme, _, place = self._settings.dsn.partition("?")[0].partition("://")
+        """Return the directory of an embedded database that does not exist yet. Commands that only read stop then."""
+        scheme, _, path = self._settings.dsn.partition("?")[0].partition("://")
         if scheme != EMBEDDED:
             return None
-        home = Path(place).expanduser().resolve()
+        directory = Path(path).expanduser().resolve()
         try:
-            (home / "data" / "PG_VERSION").stat()
+            (directory / "data" / "PG_VERSION").stat()
         except OSError as error:  # connecting explains any other error
-            return str(home) if isinstance(error, FileNotFoundError) else None
+            return str(directory) if isinstance(error, FileNotFoundError) else None
         return None
 
     def new_connection(self) -> Connection:
@@ -302,7 +320,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         return self._settings.schema
 
     def database(self) -> Database:
-        """Return a way to the database for one user."""
+        """Return a new `Database`, which opens sessions. Each caller gets its own, and starts and stops it."""
         return self._settings.database()
 
 
@@ -315,10 +333,10 @@ async def migrate(broker: PostgresBroker, plan: bool = False) -> list[str]:
     try:
         await database.start()
         if plan:
-            return await planned(database.connect, broker.schema, PARTS)
+            return await plan_migrations(database.connect, broker.schema, MIGRATION_SERIES)
         steps: list[str] = []
-        for part in PARTS:
-            steps += await migrated(database.connect, broker.schema, part)
+        for series in MIGRATION_SERIES:
+            steps += await apply_migrations(database.connect, broker.schema, series)
         return steps
     finally:
         await to_its_end(database.stop())

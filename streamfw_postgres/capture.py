@@ -24,28 +24,28 @@ from streamfw.change import Operation
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.subscription import Subscription
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, TooLarge
-from streamfw.errors.publishes import is_final, reported_by_caller
+from streamfw.errors.publishes import is_permanent, reported_by_caller
 from streamfw.message import TOMBSTONE, Message, Outgoing, with_json_type
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
-from streamfw.vocabulary.declaration import OF_COMMANDS, Batch
+from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Batch
 
 from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection
-from .envelopes.catalog import read_facts
-from .envelopes.debezium import DebeziumForm, DebeziumOptions
-from .envelopes.forms import Envelope, Form, PlainForms, id_suffix
+from .envelopes.catalog import read_table_facts
+from .envelopes.debezium import DebeziumEncoder, DebeziumOptions
+from .envelopes.forms import ChangeEncoder, Envelope, PlainEncoders, id_suffix
 from .sessions.dedicated import DedicatedConnection
 from .wal.change import OPERATIONS, Wal
 from .wal.pgoutput import ChangedRow, Relation
 from .wal.rows import key_of
-from .wal.values import SESSION
+from .wal.values import VALUE_FORMATS
 
 __all__ = ["DebeziumOptions", "Envelope", "capture", "change_shards", "create_missing"]
 
 log = logging.getLogger("streamfw.postgres")
-_MOST_FORMS: Final = 100  # per table; each connection and shard describes it again
+_MAX_ENCODERS: Final = 100  # per table; each connection and shard describes the table again
 _BACKOFF: Final = Backoff(first=0.1, max=30.0)
-_TARGET: Final = "target"
+_TARGET_BROKER: Final = "target"
 
 
 def capture(
@@ -86,11 +86,11 @@ def capture(
     """
     if mistakes := [*_name_mistakes(tables, name, group), *_option_mistakes(envelope, snapshot, batch, debezium)]:
         raise WrongOptions(mistakes)
-    app = App(name=group, brokers={_TARGET: target})  # type: ignore[dict-item]
+    app = App(name=group, brokers={_TARGET_BROKER: target})  # type: ignore[dict-item]
     app.use(source)  # type: ignore[arg-type]  # the environment may name the default broker of a service
     options = debezium or DebeziumOptions()
     prefix = options.prefix or name.partition("{")[0].rstrip(".").removesuffix(".public") or group
-    sender = _Sender(app, envelope, msgspec.structs.replace(options, prefix=prefix))
+    sender = _ChangeSender(app, envelope, msgspec.structs.replace(options, prefix=prefix))
     app.add_component(sender)
     for table in tables:
         wal = Wal(
@@ -107,12 +107,14 @@ def capture(
         if mistakes := wal.mistakes():
             raise WrongOptions(mistakes)
         # With room for only one more batch, the next one is read while the target stores this one.
-        mark = app.subscriber(wal, batch=Batch(batch), prefetch=2 * batch, ordered_by="partition", backoff=_BACKOFF)
-        mark(sender.handler(table, name.format(table=_without_quotes(wal))))
+        subscribe = app.subscriber(
+            wal, batch=Batch(batch), prefetch=2 * batch, ordered_by="partition", backoff=_BACKOFF
+        )
+        subscribe(sender.create_handler(table, name.format(table=_unquoted_table_name(wal))))
     return app
 
 
-def _without_quotes(wal: Wal) -> str:
+def _unquoted_table_name(wal: Wal) -> str:
     """Return the name of a table, with its schema if that was given."""
     schema, table = wal.place
     return f"{schema}.{table}" if wal.table.count(".") > table.count(".") else table
@@ -124,10 +126,10 @@ def _name_mistakes(tables: Sequence[str], name: str, group: str) -> Iterator[str
     elif len({str(table).removeprefix("public.") for table in tables}) < len(tables):
         yield f"tables={tables!r}: a table is named twice"
     try:
-        named = name.format(table="orders")
+        sample_name = name.format(table="orders")
     except (LookupError, ValueError, AttributeError, TypeError):
-        named = ""
-    if not named:
+        sample_name = ""
+    if not sample_name:
         yield f"name={name!r}: text with no other placeholder than {{table}} is needed, such as 'shop.{{table}}'"
     if not re.fullmatch("[a-z0-9_]{1,54}", group):
         yield f"group={group!r}: up to 54 lower case letters, digits and underscores are needed, for the slot's name"
@@ -149,125 +151,146 @@ def _option_mistakes(envelope: str, snapshot: object, batch: int, debezium: Debe
             yield f"debezium={debezium!r}: valid DebeziumOptions are needed: {error}"
 
 
-class _Sender(Component):
-    """Makes the handlers, and is unhealthy while one of them cannot send."""
+class _ChangeSender(Component):
+    """Creates the handlers that publish the changes, and is unhealthy while one of them cannot send."""
 
     name = "capture"
     # Before pg_upgrade, a capture moves its slot by a start and a stop. Its report would leave the other slots behind.
     _is_listed_by_default = False
-    _catalog: DedicatedConnection
-    _tombstones: bool
+    _catalog_connection: DedicatedConnection
+    _has_tombstones: bool  # whether the target broker has tombstones
 
     def __init__(self, app: App, envelope: Envelope, options: DebeziumOptions) -> None:
         self._app = app
         self._envelope = envelope
         self._options = options
         self._troubles: list[Trouble] = []
-        self._warned: set[tuple[str, ...]] = set()
+        self._warned: set[tuple[str, ...]] = set()  # (table,) or (table, *columns) for each warning that was logged
 
     async def begin(self, app: RunningApp) -> None:
-        capabilities = self._app.build().brokers[_TARGET].capabilities
-        self._tombstones = capabilities.tombstones
-        self._labels_json = capabilities.json_content_type
+        capabilities = self._app.build().brokers[_TARGET_BROKER].capabilities
+        self._has_tombstones = capabilities.tombstones
+        self._sets_json_content_type = capabilities.json_content_type
         # Freeing one large block raises glibc's thresholds (mallopt(3), M_MMAP_THRESHOLD). Otherwise it returns the
         # buffers of each batch to the system, and faulting them in again costs a tenth of the CPU time.
         bytes(4 * 1024 * 1024)
         source = app.connection()
         if isinstance(source, PostgresConnection):  # it connects at its first use, and is closed with the source
-            self._catalog = source.dedicated("describing captured tables", session=dict(SESSION))
+            self._catalog_connection = source.dedicated("describing captured tables", session=dict(VALUE_FORMATS))
 
     def health(self) -> Health:
-        return next((Health(False, one.text) for one in self._troubles if one.text), Health(True))
+        return next((Health(False, trouble.text) for trouble in self._troubles if trouble.text), Health(True))
 
-    def handler(self, table: str, target: str) -> Callable[[list[Message]], Awaitable[list[Outcome | None] | None]]:
+    def create_handler(
+        self, table: str, target: str
+    ) -> Callable[[list[Message]], Awaitable[list[Outcome | None] | None]]:
         """Return the handler for the changes of one table. `target`: the name that it publishes to."""
         trouble = Trouble(log, f"sending the changes of {table!r} to {target!r}")
         self._troubles.append(trouble)
-        forms: dict[Relation, Form] = {}
+        # The function that encodes a change, for each description of the table.
+        encoders: dict[Relation, ChangeEncoder] = {}
 
         async def send(changes: list[Message]) -> list[Outcome | None] | None:
             try:
-                messages, ends, dead = await self._encoded(changes, target, forms)
-                answers = await self._forward(messages, _cuts(changes, messages, ends), changes[0].body.relation)
+                messages, end_indexes, dead_letters = await self._encode(changes, target, encoders)
+                results = await self._publish_in_runs(
+                    messages, _find_cuts(changes, messages, end_indexes), changes[0].body.relation
+                )
             except BrokerError as error:
                 trouble.failed(error)
                 raise Retry from error
-            errors = list(filter(None, answers))
+            errors = list(filter(None, results))
             if errors and not isinstance(errors[0], Rejected):
                 trouble.failed(errors[0])
             else:
                 trouble.worked()
-            return _outcomes(answers, ends, dead) if errors or dead else None
+            return _outcomes_of_changes(results, end_indexes, dead_letters) if errors or dead_letters else None
 
         send.__name__ = f"capture_{table.replace('.', '_')}"
         send.__qualname__ = send.__name__
-        OF_COMMANDS.add(send)
+        COMMAND_HANDLERS.add(send)
         return send
 
-    async def _forward(
+    async def _publish_in_runs(
         self, messages: list[Outgoing], cuts: Sequence[int], relation: Relation
     ) -> list[PublishError | None]:
-        """Publish the parts between the cuts one after another, until one has to be repeated."""
-        answers: list[PublishError | None] = []
-        for end in (*cuts, len(messages)):
-            part = messages[len(answers) : end]
-            with reported_by_caller():
-                told = await self._app.forward(part, broker=_TARGET, ordered=True)
-            answers += [_judged(*pair, relation) for pair in zip(part, told, strict=True)] if any(told) else told
-            for error in filter(None, answers):
-                if not isinstance(error, Rejected):
-                    return answers + [error] * (len(messages) - end)
-        return answers
+        """Publish the runs of messages between the `cuts` one after another, and return each message's error or None.
 
-    async def _encoded(
-        self, changes: list[Message], target: str, forms: dict[Relation, Form]
+        After an error that needs a retry, no further run is sent, and the unsent messages get that error.
+        """
+        results: list[PublishError | None] = []
+        for end in (*cuts, len(messages)):
+            run = messages[len(results) : end]
+            with reported_by_caller():
+                errors = await self._app.forward(run, broker=_TARGET_BROKER, ordered=True)
+            results += (
+                [_reclassify_rejection(*pair, relation) for pair in zip(run, errors, strict=True)]
+                if any(errors)
+                else errors
+            )
+            for error in filter(None, results):
+                if not isinstance(error, Rejected):
+                    return results + [error] * (len(messages) - end)
+        return results
+
+    async def _encode(
+        self, changes: list[Message], target: str, encoders: dict[Relation, ChangeEncoder]
     ) -> tuple[list[Outgoing], list[int], dict[int, DeadLetter]]:
-        """Return the messages, the end of each change in them, and the changes that cannot be encoded."""
+        """Encode the changes, each of which may give any number of messages.
+
+        Return the messages, the index in them at which each change ends, and the dead letters for the changes that
+        cannot be encoded, by the index of the change.
+        """
         messages: list[Outgoing] = []
-        ends: list[int] = []
-        dead: dict[int, DeadLetter] = {}
-        if len(forms) > _MOST_FORMS:
-            forms.clear()
-        if self._envelope == "debezium" and self._tombstones:  # Debezium's topic for a name that Kafka forbids
+        end_indexes: list[int] = []
+        dead_letters: dict[int, DeadLetter] = {}
+        if len(encoders) > _MAX_ENCODERS:
+            encoders.clear()
+        if self._envelope == "debezium" and self._has_tombstones:  # Debezium's topic for a name that Kafka forbids
             target = re.sub("[^A-Za-z0-9._-]", "_", target)
         transaction = None
-        suffix = ""
+        message_id_suffix = ""
         for change in changes:
             row = change.body
             if row.transaction is not transaction:
                 transaction = row.transaction
-                suffix = id_suffix(row)
-            if (form := forms.get(row.relation)) is None:
-                form = await self._form(row.relation)
-                forms[row.relation] = form
+                message_id_suffix = id_suffix(row)
+            if (encode := encoders.get(row.relation)) is None:
+                encode = await self._create_encoder(row.relation)
+                encoders[row.relation] = encode
             try:
-                parts = form(row, change)
+                parts = encode(row, change)
             except Exception as error:  # another try would fail too, and hold up the table
                 parts = ()
-                dead[len(ends)] = DeadLetter(f"the change cannot be encoded: {error!r}")
-            for place, (key, body, headers) in enumerate(parts):
-                if body is TOMBSTONE and not self._tombstones:
+                dead_letters[len(end_indexes)] = DeadLetter(f"the change cannot be encoded: {error!r}")
+            for index, (key, body, headers) in enumerate(parts):
+                if body is TOMBSTONE and not self._has_tombstones:
                     continue
-                identity = f"{change.message_id}{suffix}.{place}" if place else change.message_id + suffix
-                labelled = with_json_type(headers) if self._labels_json else headers
-                messages.append(Outgoing(name=target, body=body, message_id=identity, key=key, headers=labelled))
-            ends.append(len(messages))
-        return messages, ends, dead
+                message_id = (
+                    f"{change.message_id}{message_id_suffix}.{index}"
+                    if index
+                    else change.message_id + message_id_suffix
+                )
+                final_headers = with_json_type(headers) if self._sets_json_content_type else headers
+                messages.append(Outgoing(name=target, body=body, message_id=message_id, key=key, headers=final_headers))
+            end_indexes.append(len(messages))
+        return messages, end_indexes, dead_letters
 
-    async def _form(self, relation: Relation) -> Form:
+    async def _create_encoder(self, relation: Relation) -> ChangeEncoder:
+        """Return the function that wraps a change of this table in the envelope. Warn once of what it gets wrong."""
         if self._envelope != "debezium":
-            plain = PlainForms(relation, self._tombstones)
+            plain = PlainEncoders(relation, self._has_tombstones)
             return {"change": plain.change, "row": plain.row, "cloudevents": plain.cloudevent}[self._envelope]
-        form = DebeziumForm(relation, await read_facts(self._catalog, relation), self._options)
-        if form.left_out and (relation.name, *form.left_out) not in self._warned:
-            self._warned.add((relation.name, *form.left_out))
+        form = DebeziumEncoder(relation, await read_table_facts(self._catalog_connection, relation), self._options)
+        if form.omitted_columns and (relation.name, *form.omitted_columns) not in self._warned:
+            self._warned.add((relation.name, *form.omitted_columns))
             text = "columns %s of %r are left out, as by Debezium; unknown_types = true under [debezium] sends them"
-            log.warning(text, form.left_out, relation.name)
-        if relation.altered and (relation.name,) not in self._warned:
+            log.warning(text, form.omitted_columns, relation.name)
+        if relation.is_altered and (relation.name,) not in self._warned:
             self._warned.add((relation.name,))
             text = "table %r was altered before some of its changes were read: their events follow its new definition"
             log.warning(text, relation.name)
-        return form.messages
+        return form.encode
 
 
 async def change_shards(app: App) -> Sequence[str]:
@@ -282,7 +305,7 @@ async def create_missing(app: App) -> list[str]:
 
 
 async def _after_migrating(
-    app: App, change: Callable[[PostgresConnection, Sequence[Subscription]], Awaitable[Sequence[str]]]
+    app: App, change_slots: Callable[[PostgresConnection, Sequence[Subscription]], Awaitable[Sequence[str]]]
 ) -> list[str]:
     """Update our tables in the source, and then change its slots. Return the steps of both."""
     built = app.build()
@@ -291,51 +314,65 @@ async def _after_migrating(
     steps = await migrate(source)
     async with source.connect() as connection:
         assert isinstance(connection, PostgresConnection)
-        return [*steps, *await change(connection, [one.subscription for one in built.subscribers])]
+        return [*steps, *await change_slots(connection, [subscriber.subscription for subscriber in built.subscribers])]
 
 
-def _judged(message: Outgoing, error: PublishError | None, relation: Relation) -> PublishError | None:
-    """Return `Blocked` for a rejection that is not final, or that would make dead letters of the whole table. Its
-    messages differ only in size, and in the key that a truncation lacks."""
-    by_server = isinstance(error, Rejected) and isinstance(error.__cause__, BrokerError)
-    of_table = by_server and not isinstance(error, TooLarge) and (message.key is not None or not relation.key)
-    if of_table or (isinstance(error, Rejected) and not is_final(error)):
+def _reclassify_rejection(message: Outgoing, error: PublishError | None, relation: Relation) -> PublishError | None:
+    """Return `Blocked` for a rejection that is not final, or that would make dead letters of the whole table.
+
+    The messages of a table differ only in size, and in the key that a truncation lacks. So the server would reject them
+    all for any other reason. Other errors are returned unchanged.
+    """
+    is_from_server = isinstance(error, Rejected) and isinstance(error.__cause__, BrokerError)
+    affects_whole_table = (
+        is_from_server and not isinstance(error, TooLarge) and (message.key is not None or not relation.key)
+    )
+    if affects_whole_table or (isinstance(error, Rejected) and not is_permanent(error)):
         return Blocked(str(error))
     return error
 
 
-def _cuts(changes: Sequence[Message], messages: Sequence[Outgoing], ends: Sequence[int]) -> list[int]:
-    """Return the messages that wait for all earlier ones. `App.forward` holds back those whose key is repeated, and a
-    message that concerns other keys than its own would overtake them."""
+def _find_cuts(changes: Sequence[Message], messages: Sequence[Outgoing], end_indexes: Sequence[int]) -> list[int]:
+    """Return the indexes of the messages that must wait until all earlier ones are published.
+
+    `App.forward` holds back messages whose key is repeated. A message that concerns other keys than its own would
+    overtake them.
+    """
     cuts = [0]
-    for change, first, end in zip(changes, (0, *ends), ends, strict=False):
+    for change, start, end in zip(changes, (0, *end_indexes), end_indexes, strict=False):
         row = change.body
-        if row.operation in ("update", "truncate") and end == first + 1 and _concerns_others(row, change.key):
-            keys = [one.key for one in messages[cuts[-1] : end]]
+        if row.operation in ("update", "truncate") and end == start + 1 and _concerns_other_keys(row, change.key):
+            keys = [message.key for message in messages[cuts[-1] : end]]
             if len(set(keys)) < len(keys):
-                cuts.append(first)
+                cuts.append(start)
     return cuts[1:]
 
 
-def _concerns_others(row: ChangedRow, key: str | None) -> bool:
-    has_old_image = row.data[5] in b"KO"
+def _concerns_other_keys(row: ChangedRow, key: str | None) -> bool:
+    """Return whether a change is a truncation, or an update that changes the row's key."""
+    has_old_image = row.data[5] in b"KO"  # pgoutput: "K" begins the old key, and "O" the old row
     return row.operation == "truncate" or (has_old_image and key_of(row, row.images()[0]) != key)
 
 
-def _outcomes(
-    answers: Sequence[PublishError | None], ends: Sequence[int], dead: Mapping[int, DeadLetter]
+def _outcomes_of_changes(
+    results: Sequence[PublishError | None], end_indexes: Sequence[int], dead_letters: Mapping[int, DeadLetter]
 ) -> list[Outcome | None]:
-    """Return what happens to each change. After one that was not accepted, all are sent again, to keep their order."""
+    """Return the outcome of each change, or None if it was sent.
+
+    After one that was not accepted, all are sent again, to keep their order.
+    """
     outcomes: list[Outcome | None] = []
-    first = 0
-    held = False
-    for end in ends:
-        errors = [error for error in answers[first:end] if error is not None]
-        refused = next((error for error in errors if isinstance(error, Rejected)), None)
-        held = held or (bool(errors) and refused is None)
-        if held:
+    start = 0
+    must_retry = False
+    for end in end_indexes:
+        errors = [error for error in results[start:end] if error is not None]
+        rejection = next((error for error in errors if isinstance(error, Rejected)), None)
+        must_retry = must_retry or (bool(errors) and rejection is None)
+        if must_retry:
             outcomes.append(Retry())
         else:
-            outcomes.append(DeadLetter(f"{type(refused).__name__}: {refused}") if refused else dead.get(len(outcomes)))
-        first = end
+            outcomes.append(
+                DeadLetter(f"{type(rejection).__name__}: {rejection}") if rejection else dead_letters.get(len(outcomes))
+            )
+        start = end
     return outcomes

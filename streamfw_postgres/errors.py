@@ -1,4 +1,4 @@
-"""Translates errors of asyncpg, the socket and the server into errors of streamfw.
+"""Classifies errors of asyncpg, the socket and the server, and translates them into errors of streamfw.
 
 SQLSTATE classes and codes: PostgreSQL documentation, appendix A.
 """
@@ -16,18 +16,19 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Unkno
 # connection, and InternalClientError an invalid message from the server.
 DRIVER_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError, TimeoutError)
 
-MIGRATE = "run `streamfw postgres migrate`"
-# Missing tables, schemas, functions or columns: a code or class, and what to do.
-_REFUSED = {
+MIGRATE_HINT = "run `streamfw postgres migrate`"
+# Refusals that the user can mend: an SQLSTATE code or class, and what to do. `MIGRATE_HINT` is for missing tables,
+# schemas, functions and columns.
+_REFUSAL_HINTS = {
     "28": "the server refuses these credentials: check user and password, and pg_hba.conf",
     "3D000": "there is no such database: create it first",
-    "42P01": MIGRATE,
-    "3F000": MIGRATE,
-    "42883": MIGRATE,
-    "42703": MIGRATE,
+    "42P01": MIGRATE_HINT,
+    "3F000": MIGRATE_HINT,
+    "42883": MIGRATE_HINT,
+    "42703": MIGRATE_HINT,
     "42501": "the user lacks a right: grant it on the schema, its tables and functions",
 }
-_TRANSIENT = (
+_TRANSIENT_STATES = (
     "08",  # connection
     "53",  # no disk space, memory or connections left
     "57",  # shutting down, starting up, cancelled
@@ -39,27 +40,32 @@ _TRANSIENT = (
     "0A000",  # "cached plan must not change result type", during a migration
     "XX000",
 )
-_PERMANENT = (
+_PERMANENT_STATES = (
     *("21", "22", "23", "27", "44", "54"),  # values, constraints and limits
     *("25", "2B", "2D", "3B", "42"),  # wrong SQL, or the wrong place for it
     "55000",  # not set up for it, or a replication slot that is lost
 )
-# A server that shuts down ends the wait for a standby with a permanent SQLSTATE. Each language names the setting.
-_AWAITS_STANDBY = "synchronized_standby_slots"
-_OF_DATA = ("21", "22", "23", "27", "44")
-_BREAKS = ("08", "25P03", "25P04", "57P", "58")
-_NOT_OF_STATEMENT = ("08", "25P", "28", "3D", "40", "53", "55P03", "57", "58030")
+# A server that shuts down ends the wait for a standby with a permanent SQLSTATE. Its message names this setting in
+# every language.
+_STANDBY_WAIT_SETTING = "synchronized_standby_slots"
+_DATA_STATES = ("21", "22", "23", "27", "44")  # the statement's values are at fault
+_BROKEN_CONNECTION_STATES = ("08", "25P03", "25P04", "57P", "58")
+# The login or the moment is at fault, so the same statement may succeed later.
+_NOT_STATEMENT_FAULT_STATES = ("08", "25P", "28", "3D", "40", "53", "55P03", "57", "58030")
 # asyncpg's messages for a connection that has ended.
-_LOST = re.compile("closed|released back to the pool")
+_CONNECTION_LOST_PATTERN = re.compile("closed|released back to the pool")
 
 
-def translated(error: BaseException, doing: str) -> BrokerError:
-    """Return the streamfw error for an error that occurred while `doing`. Raise it ``from error``."""
+def translate_error(error: BaseException, action: str) -> BrokerError:
+    """Return the streamfw error for an error of the driver. Raise it ``from error``.
+
+    `action` says for the message what has failed, such as "connecting".
+    """
     if isinstance(error, BrokerError):
         return error
     if isinstance(error, asyncpg.PostgresError):
-        return _by_sqlstate(error, doing)
-    text = f"Postgres: {doing}: {said(error)}"
+        return _translate_by_sqlstate(error, action)
+    text = f"Postgres: {action}: {describe_error(error)}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return BrokerRefused(f"{text}; check sslmode and sslrootcert in the URL")
     if isinstance(error, asyncpg.ClientConfigurationError) or refuses_tls(error):
@@ -74,7 +80,7 @@ def refuses_login(error: BaseException | None) -> bool:
 
 
 def refuses_tls(error: BaseException) -> bool:
-    """Return whether the server did not agree to TLS. asyncpg reports any unexpected answer like this."""
+    """Return whether the server did not agree to TLS. asyncpg reports any unexpected reply like this."""
     return isinstance(error, ConnectionError) and "rejected SSL upgrade" in str(error)
 
 
@@ -85,54 +91,54 @@ def refuses_writes(error: BaseException | None) -> bool:
     return getattr(error, "sqlstate", None) == "25006" or refuses_writes(error.__cause__)
 
 
-def _by_sqlstate(error: asyncpg.PostgresError, doing: str) -> BrokerError:
+def _translate_by_sqlstate(error: asyncpg.PostgresError, action: str) -> BrokerError:
     state = error.sqlstate or ""
-    text = f"Postgres: {doing}: {said(error)} (SQLSTATE {state or 'unknown'})"
-    hint = _REFUSED.get(state) or _REFUSED.get(state[:2])
-    if state == "42501" and doing.startswith("connecting ("):
+    text = f"Postgres: {action}: {describe_error(error)} (SQLSTATE {state or 'unknown'})"
+    hint = _REFUSAL_HINTS.get(state) or _REFUSAL_HINTS.get(state[:2])
+    if state == "42501" and action.startswith("connecting ("):
         hint = "grant the user connect on the database, and replication for reading the log"
     if hint:
-        refused = BrokerRefused(f"{text}; {hint}")
-        refused.of_rights = state == "42501"
-        return refused
-    if state.startswith(_TRANSIENT) or not state:
+        refusal = BrokerRefused(f"{text}; {hint}")
+        refusal.of_rights = state == "42501"
+        return refusal
+    if state.startswith(_TRANSIENT_STATES) or not state:
         return BrokerUnavailable(text)
-    if state in ("55000", "22023") and _AWAITS_STANDBY in str(error):
+    if state in ("55000", "22023") and _STANDBY_WAIT_SETTING in str(error):
         return BrokerUnavailable(text)
-    known = state.startswith(_PERMANENT)
-    refused = BrokerRefused(text) if known else UnknownRefusal(text)
-    refused.of_data = state.startswith(_OF_DATA) or not known  # a trigger may raise any code
-    return refused
+    is_known = state.startswith(_PERMANENT_STATES)
+    refusal = BrokerRefused(text) if is_known else UnknownRefusal(text)
+    refusal.of_data = state.startswith(_DATA_STATES) or not is_known  # a trigger may raise any code
+    return refusal
 
 
-def said(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return the text of an error in one line."""
     if isinstance(error, asyncpg.InternalClientError) or (
-        isinstance(error, asyncpg.InterfaceError) and _LOST.search(str(error))
+        isinstance(error, asyncpg.InterfaceError) and _CONNECTION_LOST_PATTERN.search(str(error))
     ):
         return "the connection was lost"
     if isinstance(error, asyncpg.ConnectionDoesNotExistError) and isinstance(error.__cause__, asyncpg.PostgresError):
-        return f"the connection was closed: {said(error.__cause__)}"  # such as a refusal that a pooler passes on
+        # Such as a refusal that a pooler passes on.
+        return f"the connection was closed: {describe_error(error.__cause__)}"
     return str(error).split("\n")[0][:300] or type(error).__name__
 
 
-def breaks_connection(error: BaseException) -> bool:
-    """Return whether the connection may have broken during the statement, so that nobody knows whether it was
-    committed."""
+def may_have_broken_connection(error: BaseException) -> bool:
+    """Return whether the connection may have broken during the statement, which leaves its commit in doubt."""
     if isinstance(error, asyncpg.PostgresError):
-        return (error.sqlstate or "08").startswith(_BREAKS)
+        return (error.sqlstate or "08").startswith(_BROKEN_CONNECTION_STATES)
     return not isinstance(error, asyncpg.DataError | UnicodeError)
 
 
-def cannot_run(error: BaseException | None) -> bool:
+def refuses_statement(error: BaseException | None) -> bool:
     """Return whether the server refuses a statement itself, and not the login or the moment. Providers have codes of
     their own for a function that they lack: that of Aurora is 0A000."""
     if not isinstance(error, asyncpg.PostgresError):
         return False
-    return not (error.sqlstate or "08").startswith(_NOT_OF_STATEMENT)
+    return not (error.sqlstate or "08").startswith(_NOT_STATEMENT_FAULT_STATES)
 
 
-def is_locked(error: BrokerError) -> bool:
+def is_lock_timeout(error: BrokerError) -> bool:
     """Return whether a statement gave up because another session holds a lock (``lock_timeout``)."""
     return isinstance(error.__cause__, asyncpg.LockNotAvailableError)
 

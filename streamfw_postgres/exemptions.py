@@ -1,4 +1,8 @@
-"""The promises that Postgres does not keep, and its other differences from the usual broker."""
+"""The promises that Postgres does not keep, and its other differences from the usual broker.
+
+`PostgresBroker` reports them for each subscription. An `Exemption` names promises of `streamfw.contracts.promises`, and
+gives the reason why they do not hold.
+"""
 
 from __future__ import annotations
 
@@ -41,24 +45,24 @@ _WHOLE_HISTORY: Final = Exemption(
 )
 
 
-def exemptions(subscription: Subscription, can: Capabilities) -> Iterator[Exemption]:
-    """Yield the exceptions of a subscription with these capabilities. The core knows those of a service's table."""
+def find_exemptions(subscription: Subscription, capabilities: Capabilities) -> Iterator[Exemption]:
+    """Yield the exemptions of a subscription with these capabilities. The core knows those of an own table."""
     source = subscription.source
     if isinstance(source, LogSource):
-        yield from _of_write_ahead_log(subscription)
+        yield from _wal_exemptions(subscription)
     elif isinstance(source, Shared):
         if isinstance(source.log, Log) and source.log.start == "earliest":
             yield _WHOLE_HISTORY
-    elif not isinstance(source, QueueTable) and "key" in can.limits and _works_by_key(subscription):
+    elif not isinstance(source, QueueTable) and "key" in capabilities.limits and _orders_or_limits_by_key(subscription):
         yield _OWNED_KEYS
 
 
-def _works_by_key(subscription: Subscription) -> bool:
+def _orders_or_limits_by_key(subscription: Subscription) -> bool:
     permits = subscription.permits
     return subscription.ordered_by is not None or (permits is not None and permits.by_key)
 
 
-def _of_write_ahead_log(subscription: Subscription) -> Iterator[Exemption]:
+def _wal_exemptions(subscription: Subscription) -> Iterator[Exemption]:
     yield _ONE_POSITION
     yield _RETRY_NOT_STORED
     if subscription.ordered_by == "key":
@@ -68,13 +72,13 @@ def _of_write_ahead_log(subscription: Subscription) -> Iterator[Exemption]:
     yield _NO_REPLY_ADDRESS
 
 
-def differences(subscription: Subscription, can: Capabilities) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+def find_differences(subscription: Subscription, capabilities: Capabilities) -> Iterator[tuple[str, str]]:
+    """Yield how a subscription differs from one on the usual broker, as pairs of a subject and a phrase for people."""
     yield "setup", "run `streamfw postgres migrate` once, unless the server is embedded"
     yield "names", "about 2,600 bytes with the group"
     if subscription.ordered_by is not None:
         yield "processes", "up to 60 processes get messages, on any machines"
-    if can.settlement == "grouped" or can.attempts == "process":  # row locks, or advisory locks
+    if capabilities.settlement == "grouped" or capabilities.attempts == "process":  # row locks, or advisory locks
         yield "a killed process", "frees its messages at once"
     if subscription.transactional and not subscription.elsewhere:
         yield (

@@ -12,10 +12,10 @@ from typing import TypeVar
 
 from streamfw.contracts.optional import Contract
 
-C = TypeVar("C", bound=type)
+ConnectionClass = TypeVar("ConnectionClass", bound=type)
 
 
-def forwarding(contracts: Iterable[type[Contract]]) -> Callable[[C], C]:
+def forwards_contracts(contracts: Iterable[type[Contract]]) -> Callable[[ConnectionClass], ConnectionClass]:
     """Return a decorator that makes a class offer these contracts.
 
     The class is registered with each contract and does not derive from it. `isinstance`, `Contract.of` and
@@ -23,12 +23,12 @@ def forwarding(contracts: Iterable[type[Contract]]) -> Callable[[C], C]:
     the class itself defines each public name of the contract.
     """
 
-    def decorate(connection: C) -> C:
+    def decorate(cls: ConnectionClass) -> ConnectionClass:
         for contract in contracts:
-            missing = [name for name in vars(contract) if not name.startswith("_") and name not in vars(connection)]
+            missing = [name for name in vars(contract) if not name.startswith("_") and name not in vars(cls)]
             if missing:
-                raise TypeError(f"{connection.__name__} must forward {contract.__name__}.{missing[0]} to its member")
-            contract.register(connection)
-        return connection
+                raise TypeError(f"{cls.__name__} must forward {contract.__name__}.{missing[0]} to its member")
+            contract.register(cls)
+        return cls
 
     return decorate

@@ -1,4 +1,8 @@
-"""Checks of subscriptions before they are opened: unsupported options, and the number of connections."""
+"""Checks of subscriptions before they are opened: unsupported options, and the number of connections.
+
+A *mistake* is a sentence that the build of the app reports. A subscription is ``elsewhere`` if it reads from another
+broker, and uses this database only for its transactions.
+"""
 
 from __future__ import annotations
 
@@ -12,23 +16,24 @@ from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .addresses import address_of_dsn
-from .log.options import Log, shared_mistakes
+from .log.options import Log, log_subscription_mistakes
 from .log.tables import INTAKE
-from .own.opening import SESSIONS, claims_of
-from .queue import CONNECTIONS, Queue, form_of
+from .own.opening import SHARED_SESSIONS, max_open_claims
+from .queue import DEFAULT_CLAIM_CONNECTIONS, Queue, form_of
 from .settings import Settings
 from .wal.change import LogSource
 
-LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
-# Shared sessions for short statements, and for slow work.
-QUICK = 3
-SLOW = 2
-SHARED: Final = QUICK + SLOW + 3  # with those for publishing, listening and renewing
-FEW: Final = 3  # in the place of those, for an app without handlers
+MAX_NAME_BYTES: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
+# The size of the shared pool for short statements.
+QUICK_POOL_SIZE = 3
+SLOW_POOL_SIZE = 2  # the shared pool for slow work
+# Both pools, and one each for publishing, listening and renewing.
+BASE_CONNECTIONS: Final = QUICK_POOL_SIZE + SLOW_POOL_SIZE + 3
+BASE_CONNECTIONS_WITHOUT_HANDLERS: Final = 3  # replaces `BASE_CONNECTIONS` for an app without handlers
 # The limit that leaves the fewest connections: their number, the limit, its kind, and its role or database. Those of a
 # role and a database do not hold for superusers. `reserved_connections` is new in PostgreSQL 16. `backend_type` is null
 # for the sessions of other roles.
-_ROOM = """
+_FREE_CONNECTIONS_SQL = """
 with used as (select usesysid, datid from pg_stat_activity
   where coalesce(backend_type = 'client backend', datid is not null and usesysid is not null
     and pid not in (select pid from pg_stat_replication))),
@@ -46,111 +51,140 @@ order by free limit 1"""
 
 def connections_needed(subscriptions: Sequence[Subscription], settings: Settings) -> int:
     """Return the highest number of connections that these subscriptions need together."""
-    here = [s for s in subscriptions if not s.elsewhere]
-    logs = _for_logs(here)
-    claims = [_locked_claims(s, settings) for s in here]
-    transactions = sum(s.workers for s in subscriptions if s.transactional)
-    own = [s for s in here if isinstance(s.source, QueueTable)]
-    forms = [form_of(s, settings.form) for s in here if not isinstance(s.source, LogSource | Shared)]
-    locks = forms.count("advisory") + sum(
-        claims_of(s, settings.pool_size) for s in own if form_of(s, settings.form) == "rowlock" and not s.transactional
+    local = [subscription for subscription in subscriptions if not subscription.elsewhere]
+    for_wal = _wal_connections(local)
+    for_claims = [_rowlock_connections(subscription, settings) for subscription in local]
+    for_transactions = sum(subscription.workers for subscription in subscriptions if subscription.transactional)
+    on_own_tables = [subscription for subscription in local if isinstance(subscription.source, QueueTable)]
+    forms = [
+        form_of(subscription, settings.form)
+        for subscription in local
+        if not isinstance(subscription.source, LogSource | Shared)
+    ]
+    for_locks = forms.count("advisory") + sum(
+        max_open_claims(subscription, settings.pool_size)
+        for subscription in on_own_tables
+        if form_of(subscription, settings.form) == "rowlock" and not subscription.transactional
     )
-    own_sessions = SESSIONS + 1 if own else 0
-    return SHARED + logs + transactions + own_sessions + locks + min(sum(claims), max([settings.pool_size, *claims]))
+    for_own_tables = SHARED_SESSIONS + 1 if on_own_tables else 0
+    # Claims with row locks borrow from the handlers' pool, so its size caps their sum.
+    return (
+        BASE_CONNECTIONS
+        + for_wal
+        + for_transactions
+        + for_own_tables
+        + for_locks
+        + min(sum(for_claims), max([settings.pool_size, *for_claims]))
+    )
 
 
-def _for_logs(subscriptions: Sequence[Subscription]) -> int:
-    """Subscriptions that read one slot share its connections: one for the locks, and one per shard for copies. One more
-    connection looks after all slots."""
-    shards_of_slots = {
-        one.source.slot_of(one.group): one.source.shard_count
-        for one in subscriptions
-        if isinstance(one.source, LogSource)
+def _wal_connections(subscriptions: Sequence[Subscription]) -> int:
+    """Return the number of connections for reading the write-ahead log.
+
+    Subscriptions that read one slot share its connections: one for the locks, and one per shard for copies. One more
+    connection maintains all slots.
+    """
+    shards_by_slot = {
+        subscription.source.slot_of(subscription.group): subscription.source.shard_count
+        for subscription in subscriptions
+        if isinstance(subscription.source, LogSource)
     }
-    if not shards_of_slots:
+    if not shards_by_slot:
         return 0
-    return 1 + sum(1 + shards for shards in shards_of_slots.values())
+    return 1 + sum(1 + shards for shards in shards_by_slot.values())
 
 
-def _locked_claims(subscription: Subscription, settings: Settings) -> int:
+def _rowlock_connections(subscription: Subscription, settings: Settings) -> int:
+    """Return how many connections a subscription needs to claim rows of the standard table with row locks."""
     source = subscription.source
-    in_handlers = subscription.transactional and subscription.batch is None
+    claims_in_handlers = subscription.transactional and subscription.batch is None
     if (
         isinstance(source, LogSource | Shared | QueueTable)
         or form_of(subscription, settings.form) != "rowlock"
-        or in_handlers
+        or claims_in_handlers
     ):
         return 0
-    return (isinstance(source, Queue) and source.connections) or CONNECTIONS
+    return (isinstance(source, Queue) and source.connections) or DEFAULT_CLAIM_CONNECTIONS
 
 
-async def room_warnings(
-    role: DedicatedConnection, subscriptions: Sequence[Subscription], settings: Settings, few: bool = False
+async def connection_limit_warnings(
+    connection: DedicatedConnection,
+    subscriptions: Sequence[Subscription],
+    settings: Settings,
+    has_no_handlers: bool = False,
 ) -> list[str]:
-    """Warn if the server, the role or the database has too few free connections. `few`: the app has no handlers.
-    Raises `BrokerError`."""
-    needed = connections_needed(subscriptions, settings) - (SHARED - FEW if few else 0)
-    ((free, most, kind, name),) = await fetch_facts(role, _ROOM)
+    """Return a warning if the server, the role or the database has too few free connections. Raises `BrokerError`."""
+    needed = connections_needed(subscriptions, settings) - (
+        BASE_CONNECTIONS - BASE_CONNECTIONS_WITHOUT_HANDLERS if has_no_handlers else 0
+    )
+    ((free, maximum, scope, name),) = await fetch_facts(connection, _FREE_CONNECTIONS_SQL)
     if needed - 1 <= free:  # this connection is already open
         return []
     owner = "the server"
-    limit = f"max_connections={most}"
-    mend = "max_connections"
-    if kind:
-        owner = f"{kind} {name}"
-        limit = f"its connection limit of {most}"
-        mend = f"it with `alter {kind} {name} connection limit {most - free + needed - 1}`"
+    limit = f"max_connections={maximum}"
+    to_raise = "max_connections"
+    if scope:
+        owner = f"{scope} {name}"
+        limit = f"its connection limit of {maximum}"
+        to_raise = f"it with `alter {scope} {name} connection limit {maximum - free + needed - 1}`"
     return [
         f"this app may open {needed} connections, and {owner} has {max(free, 0)} free of {limit}: "
-        f"raise {mend}, or run fewer processes or transactional workers"
+        f"raise {to_raise}, or run fewer processes or transactional workers"
     ]
 
 
-def pool_mistakes(subscriptions: Sequence[Subscription], size: int) -> list[str]:
+def pool_mistakes(subscriptions: Sequence[Subscription], pool_size: int) -> list[str]:
     """Return a mistake if transactional handlers may need more connections than the pool has."""
-    users = [s for s in subscriptions if s.transactional]
-    needed = sum(s.workers for s in users)
-    if needed <= size or (len(users) == 1 and not users[0].elsewhere):  # a single subscriber has its own message
+    transactional = [subscription for subscription in subscriptions if subscription.transactional]
+    needed = sum(subscription.workers for subscription in transactional)
+    # A single subscriber gets its own error message, from `subscription_mistakes`.
+    if needed <= pool_size or (len(transactional) == 1 and not transactional[0].elsewhere):
         return []
-    return [f"the transactional subscribers of this app need {needed} connections: set pool_size={needed} ({size})"]
+    return [
+        f"the transactional subscribers of this app need {needed} connections: set pool_size={needed} ({pool_size})"
+    ]
 
 
 def subscription_mistakes(subscription: Subscription, settings: Settings) -> list[str]:
-    """Return what a subscription cannot have, as sentences."""
-    found = _name_mistakes(subscription)
+    """Return a sentence for each option of a subscription that is invalid or unsupported."""
+    mistakes = _name_mistakes(subscription)
     source = subscription.source
     if isinstance(source, LogSource):
-        return found + source.mistakes()
+        return mistakes + source.mistakes()
     if isinstance(source, Shared | Log):
-        return found + shared_mistakes(source, subscription, f"{address_of_dsn(settings.dsn)}?schema={settings.schema}")
+        return mistakes + log_subscription_mistakes(
+            source, subscription, f"{address_of_dsn(settings.dsn)}?schema={settings.schema}"
+        )
     if subscription.group == INTAKE:
-        found.append(f"group={INTAKE!r} is reserved for log tables: choose another name")
+        mistakes.append(f"group={INTAKE!r} is reserved for log tables: choose another name")
     if isinstance(source, Queue):
-        found += source.mistakes()
+        mistakes += source.mistakes()
     elif isinstance(source, QueueTable):
-        found += source.mistakes(subscription)
+        mistakes += source.mistakes(subscription)
     elif source is not None:
-        found.append(f"{type(source).__name__} is not a source of Postgres: use Queue(..), Wal(..) or a plain name")
-    found += _form_mistakes(subscription, settings)
+        mistakes.append(f"{type(source).__name__} is not a source of Postgres: use Queue(..), Wal(..) or a plain name")
+    mistakes += _form_mistakes(subscription, settings)
     if subscription.transactional and subscription.workers > settings.pool_size:
-        found.append(
+        mistakes.append(
             f"transactional=True with workers={subscription.workers} needs as many connections, and "
             f"pool_size={settings.pool_size}: set pool_size to the sum of all transactional workers"
         )
-    return found
+    return mistakes
 
 
 def _name_mistakes(subscription: Subscription) -> list[str]:
-    found = []
-    for what, text in (("queue", subscription.name), ("group", subscription.group)):
+    mistakes = []
+    for label, text in (("queue", subscription.name), ("group", subscription.group)):
         if not text or "\0" in text or text.encode("utf-8", "replace").decode() != text:
-            found.append(f"a {what}'s name is text, not empty and without NUL, not {text!r}")
+            mistakes.append(f"a {label}'s name is text, not empty and without NUL, not {text!r}")
     length = len(f"{subscription.name}{subscription.group}".encode("utf-8", "replace"))
-    if length > LONGEST_NAME:
-        found.append(f"queue and group have {length} bytes together, and an index takes {LONGEST_NAME}: shorten them")
-    elif len((subscription.dead_letter or "").encode("utf-8", "replace")) > LONGEST_NAME:
-        found.append(f"the name of its dead letters is longer than the {LONGEST_NAME} bytes that an index takes")
-    return found
+    if length > MAX_NAME_BYTES:
+        mistakes.append(
+            f"queue and group have {length} bytes together, and an index takes {MAX_NAME_BYTES}: shorten them"
+        )
+    elif len((subscription.dead_letter or "").encode("utf-8", "replace")) > MAX_NAME_BYTES:
+        mistakes.append(f"the name of its dead letters is longer than the {MAX_NAME_BYTES} bytes that an index takes")
+    return mistakes
 
 
 def _form_mistakes(subscription: Subscription, settings: Settings) -> Iterator[str]:
@@ -171,11 +205,11 @@ def _advisory_mistakes(subscription: Subscription, settings: Settings) -> Iterat
 
 
 def slot_mistakes(subscriptions: Iterable[Subscription]) -> list[str]:
-    """Return which subscriptions cannot share a slot, as sentences."""
-    found: list[str] = []
-    publications: dict[str, str] = {}
-    shards: dict[str, int] = {}
-    tables: set[tuple[str, tuple[str, str]]] = set()
+    """Return a sentence for each conflict between subscriptions that share a replication slot."""
+    mistakes: list[str] = []
+    publications: dict[str, str] = {}  # by slot
+    shards: dict[str, int] = {}  # by slot
+    tables: set[tuple[str, tuple[str, str]]] = set()  # (slot, (schema, table))
     for subscription in subscriptions:
         source = subscription.source
         if not isinstance(source, LogSource) or subscription.elsewhere:
@@ -183,13 +217,13 @@ def slot_mistakes(subscriptions: Iterable[Subscription]) -> list[str]:
         slot = source.slot_of(subscription.group)
         publication = source.publication_of(subscription.group)
         if publications.setdefault(slot, publication) != publication:
-            found.append(f"slot {slot!r} has publications {publications[slot]!r} and {publication!r}: choose one")
+            mistakes.append(f"slot {slot!r} has publications {publications[slot]!r} and {publication!r}: choose one")
         if shards.setdefault(slot, source.shard_count) != source.shard_count:
-            found.append(f"slot {slot!r} has shards={shards[slot]} and shards={source.shard_count}: choose one")
+            mistakes.append(f"slot {slot!r} has shards={shards[slot]} and shards={source.shard_count}: choose one")
         if (slot, source.place) in tables:
-            found.append(
+            mistakes.append(
                 f"two subscribers take the changes of {source.name!r} from slot {slot!r}, and each would get only "
                 "some of them: give them slots of their own"
             )
         tables.add((slot, source.place))
-    return found
+    return mistakes

@@ -1,4 +1,4 @@
-"""Stores stream offsets in a Postgres table.
+"""Stores the offsets of RabbitMQ streams in a Postgres table.
 
 Theory of operation
     There is one row per group and stream. The owner has written its token into the row, and storing needs that token.
@@ -24,30 +24,30 @@ from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
 
 from .errors import DRIVER_ERRORS
-from .schema.migrations import Part, apply, pending
+from .schema.migrations import MigrationSeries, apply, pending_migrations
 from .sessions.login import Login
 from .urls import split_url
 
 __all__ = ["PostgresOffsets"]
 
-OFFSETS: Final = Part.read("stream_offset")
+OFFSETS: Final = MigrationSeries.read("stream_offset")
 
 _T = TypeVar("_T")
 _SCHEMES: Final = ("postgres://", "postgresql://")
-_CONNECT: Final = 10.0  # seconds
-_CLOSE: Final = 2.0
-_MIGRATE: Final = 30.0
+_CONNECT_TIMEOUT_SECONDS: Final = 10.0
+_CLOSE_TIMEOUT_SECONDS: Final = 2.0
+_MIGRATE_TIMEOUT_SECONDS: Final = 30.0
 
-_TAKE: Final = """
+_TAKE_OWNERSHIP_SQL: Final = """
 insert into {schema}.stream_offset as o (vhost, stream, grp, token) values ($1, $2, $3, $4)
 on conflict (vhost, stream, grp) do update set token = excluded.token, number = 0, updated_at = now()
 returning o.next_offset, o.witness
 """
-_STORE: Final = """
+_STORE_OFFSET_SQL: Final = """
 update {schema}.stream_offset set next_offset = $6, number = $5, witness = $7, updated_at = now()
 where vhost = $1 and stream = $2 and grp = $3 and token = $4 and number < $5 returning 1
 """
-_ASK: Final = """
+_IS_OWNER_SQL: Final = """
 select from {schema}.stream_offset where vhost = $1 and stream = $2 and grp = $3 and token = $4
 """
 
@@ -78,7 +78,7 @@ class PostgresOffsets(OffsetStore):
         password_file: str | None = None,
     ) -> None:
         try:
-            dsn = split_url(dsn, settings=True)[0]
+            dsn = split_url(dsn, allow_server_settings=True)[0]
         except ValueError as error:
             raise ValueError(f"PostgresOffsets: {str(error).removeprefix('url: ')}") from None
         if not dsn.startswith(_SCHEMES):
@@ -89,12 +89,12 @@ class PostgresOffsets(OffsetStore):
         self.schema = schema
         self.timeout = timeout
         self.migrates = migrate
-        self._login = Login(dsn, Secret(password, password_file), _CONNECT)
+        self._login = Login(dsn, Secret(password, password_file), _CONNECT_TIMEOUT_SECONDS)
         self._admission = Admission(logging.getLogger("streamfw.postgres"))
 
     def open(self, place: Place) -> Bookmark:
         """See `OffsetStore.open`."""
-        return _InPostgres(self, place)
+        return _PostgresBookmark(self, place)
 
     async def migrate(self) -> bool:
         """Create the schema and the table. Return False if nothing was missing. Several processes may do this at the
@@ -102,10 +102,10 @@ class PostgresOffsets(OffsetStore):
         return await self.once(self.ensure_table)
 
     async def once(self, work: Callable[[asyncpg.Connection], Awaitable[_T]]) -> _T:
-        """Run something on a new connection."""
+        """Run `work` on a new connection, and close that afterwards. Raises `BrokerError`."""
         connection = await self.connect()
         try:
-            return await self.bounded(connection, work(connection), _MIGRATE)
+            return await self.bounded(connection, work(connection), _MIGRATE_TIMEOUT_SECONDS)
         finally:
             connection.terminate()
 
@@ -115,31 +115,36 @@ class PostgresOffsets(OffsetStore):
             import_module("asyncpg")
         except ImportError as error:
             raise BrokerRefused(f"PostgresOffsets: install streamfw[postgres]: {error}") from error
-        return await self._admission.connect(self._connected())
+        return await self._admission.connect(self._open_connection())
 
-    async def _connected(self) -> asyncpg.Connection:
-        def connect(place: Mapping[str, object]) -> Awaitable[asyncpg.Connection]:
+    async def _open_connection(self) -> asyncpg.Connection:
+        """Connect to the first host of the URL that works."""
+
+        def connect(host_options: Mapping[str, object]) -> Awaitable[asyncpg.Connection]:
             return self._login.connect(
-                **place,
+                **host_options,
                 statement_cache_size=0,  # a pooler may give each statement another session
                 server_settings={"application_name": "streamfw stream offsets"},
             )
 
         try:
-            return await self._login.hosts.first("connecting", connect, {})
+            return await self._login.hosts.try_each("connecting", connect, {})
         except ValueError as error:  # an error about a parameter of the URL may contain parts of it
             raise BrokerRefused(f"{self!r}: the URL is malformed") from error
         except DRIVER_ERRORS as error:
-            raise self._translated(error, "connecting") from error
+            raise self._translate_error(error, "connecting") from error
 
     async def bounded(self, connection: asyncpg.Connection, work: Awaitable[_T], timeout: float | None = None) -> _T:
-        """Run a statement. After a timeout, the connection is closed. Cancelling the statement would need another
-        connection to a server that may be unreachable."""
+        """Await a statement with a timeout, and translate its errors.
+
+        After a timeout, the connection is closed. Cancelling the statement would need another connection to a server
+        that may be unreachable.
+        """
         timer = asyncio.get_running_loop().call_later(timeout or self.timeout, connection.terminate)
         try:
             return await work
         except DRIVER_ERRORS as error:
-            raise self._translated(error, "stream offsets") from error
+            raise self._translate_error(error, "stream offsets") from error
         except asyncio.CancelledError:
             connection.terminate()
             raise
@@ -150,16 +155,18 @@ class PostgresOffsets(OffsetStore):
         """Create or update the table if necessary, and return whether it was. Each feature with tables has versions of
         its own, so this never needs the tables of the queues."""
         # A service may lack the rights that a migration needs, even if nothing is missing.
-        return bool(await pending(connection, self.schema, OFFSETS) and await apply(connection, self.schema, OFFSETS))
+        return bool(
+            await pending_migrations(connection, self.schema, OFFSETS) and await apply(connection, self.schema, OFFSETS)
+        )
 
     def sql(self, statement: str) -> str:
         """Return the statement with our schema."""
         return statement.replace("{schema}", '"' + self.schema.replace('"', '""') + '"')
 
-    def _translated(self, error: BaseException, doing: str) -> BrokerError:
+    def _translate_error(self, error: BaseException, action: str) -> BrokerError:
         state: str = getattr(error, "sqlstate", None) or ""
-        told = str(error).split("\n")[0][:300] or type(error).__name__
-        text = f"Postgres: {doing}: {told}{f' (SQLSTATE {state})' if state else ''}"
+        summary = str(error).split("\n")[0][:300] or type(error).__name__
+        text = f"Postgres: {action}: {summary}{f' (SQLSTATE {state})' if state else ''}"
         # Missing tables, schemas, privileges, databases, or wrong credentials do not go away by themselves.
         if state.startswith(("42", "3F", "3D", "28")) or isinstance(error, ssl.SSLCertVerificationError):
             return BrokerRefused(text)
@@ -169,43 +176,49 @@ class PostgresOffsets(OffsetStore):
         return f"PostgresOffsets({redact(self.dsn)!r}, schema={self.schema!r})"
 
 
-class _InPostgres(Bookmark):
+class _PostgresBookmark(Bookmark):
+    """The stored offset of one group in one stream. It has a connection of its own."""
+
     def __init__(self, offsets: PostgresOffsets, place: Place) -> None:
         self._offsets = offsets
         self._place = place
-        self._token = 0
-        self._number = 0
+        self._token = 0  # written into the row by `take`; proves that this process owns it
+        self._statement_number = 0  # of the last `store` with this token
         self._connection: asyncpg.Connection | None = None
         self._closed = False
 
     async def take(self) -> int | None:
         token = secrets.randbits(62) + 1
-        rows = await self._fetch(_TAKE, token)
+        rows = await self._fetch(_TAKE_OWNERSHIP_SQL, token)
         self._token = token
-        self._number = 0
-        found, self.witness = rows[0]
-        return None if found is None else int(found)
+        self._statement_number = 0
+        offset, self.witness = rows[0]
+        return None if offset is None else int(offset)
 
     async def store(self, offset: int) -> bool:
-        self._number += 1
-        return bool(await self._fetch(_STORE, self._token, self._number, offset, self.witness))
+        self._statement_number += 1
+        return bool(await self._fetch(_STORE_OFFSET_SQL, self._token, self._statement_number, offset, self.witness))
 
     async def is_ours(self) -> bool:
-        return bool(await self._fetch(_ASK, self._token))
+        return bool(await self._fetch(_IS_OWNER_SQL, self._token))
 
     async def _fetch(self, statement: str, *values: int | str | None) -> list[Any]:
+        """Run a statement whose first three parameters are the vhost, the stream and the group."""
         if self._closed:
             raise BrokerClosed("this bookmark was closed")
-        connection = await self._connected()
+        connection = await self._ensure_connection()
         sql = self._offsets.sql(statement)
         return await self._offsets.bounded(connection, connection.fetch(sql, *self._place, *values))
 
-    async def _connected(self) -> asyncpg.Connection:
+    async def _ensure_connection(self) -> asyncpg.Connection:
+        """Return the open connection, or open one and create the table if that is allowed."""
         if self._connection is None or self._connection.is_closed():
             connection = await self._offsets.connect()
             try:
                 if self._offsets.migrates:
-                    await self._offsets.bounded(connection, self._offsets.ensure_table(connection), _MIGRATE)
+                    await self._offsets.bounded(
+                        connection, self._offsets.ensure_table(connection), _MIGRATE_TIMEOUT_SECONDS
+                    )
             except BaseException:
                 connection.terminate()
                 raise
@@ -219,6 +232,6 @@ class _InPostgres(Bookmark):
         if connection is None or connection.is_closed():
             return
         try:
-            await connection.close(timeout=_CLOSE)
+            await connection.close(timeout=_CLOSE_TIMEOUT_SECONDS)
         except DRIVER_ERRORS:
             connection.terminate()

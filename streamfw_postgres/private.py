@@ -1,6 +1,9 @@
-"""What streamfw uses of asyncpg and psycopg beyond their documents. This module imports neither.
+"""The private parts of asyncpg and psycopg that streamfw uses. This module imports neither.
 
-asyncpg has an upper bound, and its names are on the path of each message. So `sessions/` uses them directly.
+Each `PrivateParts` has the package, a version that is known to work, what fails if a name is missing, and the names.
+
+The version of asyncpg has an upper bound, and its names are on the path of each message. So `sessions/` uses them
+directly.
 """
 
 from __future__ import annotations
@@ -11,11 +14,11 @@ from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-_WORKS: Final = "0.32.0"
+_TESTED_ASYNCPG_VERSION: Final = "0.32.0"
 
 ASYNCPG: Final = PrivateParts(
     "asyncpg",
-    _WORKS,
+    _TESTED_ASYNCPG_VERSION,
     "streamfw cannot use its connections",
     {
         "asyncpg:Connection": "_addr _copy_in _do_execute _get_statement _listeners _on_release _params _prepare "
@@ -30,7 +33,7 @@ ASYNCPG: Final = PrivateParts(
 )
 CHANNEL_BINDING: Final = PrivateParts(
     "asyncpg",
-    _WORKS,
+    _TESTED_ASYNCPG_VERSION,
     "channel_binding=require is impossible",
     {
         "asyncpg.connect_utils": "_can_use_connection _create_ssl_connection",
@@ -50,7 +53,7 @@ def force_autocommit(driver: Any, value: bool) -> None:
     driver._autocommit = value
 
 
-def pending_answer(connection: object) -> object:
+def pending_reply(connection: object) -> object:
     """Return the future in which a connection of asyncpg waits for its server, or None.
 
     The compiled protocol has no attribute for it, and the connection's slots admit no wrapper of a method.

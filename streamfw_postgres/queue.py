@@ -15,8 +15,8 @@ from .history.tables import History
 
 __all__ = ["Form", "Queue", "form_of", "history_of"]
 
-CONNECTIONS = 2
-LONGEST_CLAIM = 1.0  # seconds after which a claim with row locks is committed at the latest
+DEFAULT_CLAIM_CONNECTIONS = 2  # with row locks; see `Queue.connections`
+MAX_ROWLOCK_CLAIM_SECONDS = 1.0  # a claim with row locks is committed after this time at the latest
 
 
 class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
@@ -52,18 +52,18 @@ class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def mistakes(self) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found = []
+        mistakes = []
         if self.form is not None and self.form not in get_args(Form):
-            found.append(f"Queue(form={self.form!r}): one of {', '.join(get_args(Form))} is needed")
+            mistakes.append(f"Queue(form={self.form!r}): one of {', '.join(get_args(Form))} is needed")
         if self.connections is not None:
-            found += self._connection_mistakes(self.connections)
+            mistakes += self._connection_mistakes(self.connections)
         if self.history is not None and not (isinstance(self.history, timedelta) and 0 < self.history.days <= 3650):
-            found.append(f"Queue(history={self.history!r}): a timedelta from 1 to 3,650 days is needed")
+            mistakes.append(f"Queue(history={self.history!r}): a timedelta from 1 to 3,650 days is needed")
         if self.fair not in (True, False):
-            found.append(f"Queue(fair={self.fair!r}): True or False is needed")
+            mistakes.append(f"Queue(fair={self.fair!r}): True or False is needed")
         if self.lease is not None:
-            found += lease_mistakes(self.lease, "Queue(lease=")
-        return found
+            mistakes += lease_mistakes(self.lease, "Queue(lease=")
+        return mistakes
 
     def _connection_mistakes(self, connections: object) -> list[str]:
         if self.form == "lease":
@@ -76,11 +76,11 @@ class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
 
 class OutboxQueue(Queue, frozen=True):
-    """The queue of a relay. No other queue spaces its claims."""
+    """The queue of an outbox's relay. It is the only type of queue whose claims are spaced apart in time."""
 
 
 def form_of(subscription: Subscription, default: Form) -> Form:
-    """Return the form of a subscription."""
+    """Return how a subscription claims its rows: by lease, row lock or advisory lock."""
     source = subscription.source
     return source.form if isinstance(source, Queue | QueueTable) and source.form is not None else default
 

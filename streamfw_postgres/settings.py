@@ -16,7 +16,7 @@ from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
 from streamfw.util.conversions import url_text
-from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, checked_schema
+from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, validate_schema_name
 from streamfw_postgres.sessions.database import EMBEDDED, Database
 from streamfw_postgres.sessions.pooler import PoolMode
 from streamfw_postgres.sessions.settings import Isolation
@@ -48,7 +48,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     secret: Secret | None = None
 
     def database(self) -> Database:
-        """Return a way to the database for one user."""
+        """Return a new `Database`, which opens sessions. Each caller gets its own, and starts and stops it."""
         return Database(
             self.dsn, self.connect_timeout, secret=self.secret, pool_mode=self.pool_mode, direct_url=self.direct_url
         )
@@ -65,6 +65,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
         refuse(_mistakes(self))
 
 
+# The lowest and the highest value of each numeric option.
 _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "pool_size": (1, 1000),
     # A value in Postgres has at most 1 GiB, and as text it needs twice as much in a packet.
@@ -73,31 +74,36 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "command_timeout": (0.1, 3600),
     "connect_timeout": (0.1, 3600),
 }
-_HOST: Final = re.compile(r"[^\s:/@,]+(:\d{1,5})?")
-_WHOLE: Final = frozenset({"pool_size", "max_body"})
+_HOST_PATTERN: Final = re.compile(r"[^\s:/@,]+(:\d{1,5})?")
+_INTEGER_OPTIONS: Final = frozenset({"pool_size", "max_body"})
 
 
-def _mistakes(s: Settings) -> Iterable[str]:
+def _mistakes(settings: Settings) -> Iterable[str]:
     try:
-        checked_schema(s.schema)
+        validate_schema_name(settings.schema)
     except ValueError as error:
         yield str(error)
     for name, choices in (("form", Form), ("isolation", Isolation), ("pool_mode", PoolMode)):
-        if (given := getattr(s, name)) not in get_args(choices):
-            yield f"{name}={given!r}: one of {', '.join(get_args(choices))} is needed"
-    if s.log_host is not None and (s.dsn.startswith(EMBEDDED) or not _HOST.fullmatch(s.log_host)):
-        yield f"log_host={s.log_host!r}: the host of a standby is needed, such as 'replica.example:5432'"
-    if s.direct_url is not None and (s.dsn.startswith(EMBEDDED) or s.direct_url.startswith(EMBEDDED)):
+        if (value := getattr(settings, name)) not in get_args(choices):
+            yield f"{name}={value!r}: one of {', '.join(get_args(choices))} is needed"
+    if settings.log_host is not None and (
+        settings.dsn.startswith(EMBEDDED) or not _HOST_PATTERN.fullmatch(settings.log_host)
+    ):
+        yield f"log_host={settings.log_host!r}: the host of a standby is needed, such as 'replica.example:5432'"
+    if settings.direct_url is not None and (
+        settings.dsn.startswith(EMBEDDED) or settings.direct_url.startswith(EMBEDDED)
+    ):
         yield "direct_url: an embedded server has no pooler: remove it"
-    for wrong in lease_mistakes(s.lease, "(lease="):
-        yield wrong.replace("(", "", 1).replace(")", "", 1)
-    yield from range_mistakes(s, _RANGES, _WHOLE)
+    for mistake in lease_mistakes(settings.lease, "(lease="):
+        # The text is worded for a call, so remove its parentheses.
+        yield mistake.replace("(", "", 1).replace(")", "", 1)
+    yield from range_mistakes(settings, _RANGES, _INTEGER_OPTIONS)
 
 
 _OPTIONS: Final = OptionReader(Settings, hidden=("dsn", "secret"))
 
 
-def parsed(url: str, **options: Any) -> Settings:
+def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options. Options that are None count as not given. If an option is in the URL's
     query and in the arguments, the argument wins.
 
@@ -107,8 +113,8 @@ def parsed(url: str, **options: Any) -> Settings:
         raise ValueError("url: direct_url cannot stand in it: give it as an option of its own")
     if not isinstance(url_text(options.get("direct_url")), str | None):
         raise ValueError("direct_url: a URL as text is needed")
-    dsn, own = split_url(url, _OPTIONS.names)
-    values = _OPTIONS.query(own) | _OPTIONS.given(options)
+    dsn, own_query = split_url(url, _OPTIONS.names)
+    values = _OPTIONS.query(own_query) | _OPTIONS.given(options)
     if "direct_url" in values:
         try:
             values["direct_url"] = with_tls_of(split_url(values["direct_url"], _OPTIONS.names)[0], dsn)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from streamfw.broker import Health
-from streamfw.brokerkit.option_errors import no_broker
+from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.errors import BrokerError
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("streamfw.postgres")
-_PAUSE: Final = 10.0  # seconds between two looks
+_POLL_INTERVAL_SECONDS: Final = 10.0
 
 
 class SlotWatch(Component):
@@ -48,41 +48,42 @@ class SlotWatch(Component):
         self._connection: PostgresConnection
         self._slots: Sequence[ListedSlot] = ()
         self._gaps: Sequence[Gap] = ()
-        self._ending = asyncio.Event()
+        self._stopping = asyncio.Event()
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
         if not isinstance(use.brokers.get(self._broker), PostgresBroker):
-            yield f"{no_broker(self._broker)} on Postgres in the app"
+            yield f"{describe_unknown_broker(self._broker)} on Postgres in the app"
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
         connection = app.connection(self._broker)
         assert isinstance(connection, PostgresConnection)
         self._connection = connection
-        self._ending = asyncio.Event()
-        await self._look()
+        self._stopping = asyncio.Event()
+        await self._read_slots()
 
-    async def _look(self) -> None:
+    async def _read_slots(self) -> None:
+        """Read the slots and their gaps. If the standby fails, keep what it last reported, and raise its error."""
         listing = await self._connection.slot_listing()
-        before = self._slots
+        previous = self._slots
         self._slots = listing.slots
         self._gaps = listing.gaps
         if listing.standby.error is not None:  # what only the standby knows stays as it was
-            left = {slot.name for slot in before if slot.left}
-            self._slots = [slot for slot in before if slot.server == "standby"]
-            self._slots += [replace(slot, left=slot.name in left) for slot in listing.slots]
+            left_on_primary = {slot.name for slot in previous if slot.left}
+            self._slots = [slot for slot in previous if slot.server == "standby"]
+            self._slots += [replace(slot, left=slot.name in left_on_primary) for slot in listing.slots]
             raise listing.standby.error
 
     async def run(self) -> None:
-        """Look at the slots regularly."""
-        while not self._ending.is_set():
+        """Read the slots regularly, until `stop` is called."""
+        while not self._stopping.is_set():
             try:
-                async with asyncio.timeout(_PAUSE):
-                    await self._ending.wait()
+                async with asyncio.timeout(_POLL_INTERVAL_SECONDS):
+                    await self._stopping.wait()
             except TimeoutError:
                 try:
-                    await self._look()
+                    await self._read_slots()
                 except BrokerError as error:
                     if not error.transient:
                         raise
@@ -90,12 +91,12 @@ class SlotWatch(Component):
 
     def stop(self) -> None:
         """See `Component.stop`."""
-        self._ending.set()
+        self._stopping.set()
 
     def health(self) -> Health:
         """See `Component.health`. Names the worst slot."""
         from .admin.slots import gap_sentences
-        from .wal.old_slots import left_sentence
+        from .wal.old_slots import describe_abandoned_slot
 
         for slot in sorted(self._slots, key=lambda slot: -slot.retained):
             reader = "" if slot.active else ", which nobody reads"
@@ -104,7 +105,7 @@ class SlotWatch(Component):
                     False, f"slot {slot.name!r} is lost{reader}: {slot.reason}; see `streamfw postgres slots`"
                 )
             if slot.left:
-                return Health(False, left_sentence(slot.name))
+                return Health(False, describe_abandoned_slot(slot.name))
             if slot.retained > self._max_retained:
                 return Health(
                     False, f"the server keeps {slot.retained:,} bytes of its log for slot {slot.name!r}{reader}"

@@ -13,60 +13,62 @@ from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerRefused
 
-from .access import Access
+from .access import DatabaseAccess
 from .consume.first_groups import register_siblings
-from .consume.host import Host
+from .consume.host import SourceHost
 from .consume.polling import BurstTimer
 from .consume.queue_source import QueueSource
-from .history.tables import HISTORY, KEEP_SQL
+from .history.tables import HISTORY, KEEP_HISTORY_SQL
 from .lease.batching import Batchers
 from .lease.source import LeaseSource
 from .limits import pool_mistakes, subscription_mistakes
 from .own.opening import OwnTables
-from .publish.notifications import address_of
-from .queue import CONNECTIONS, Queue, form_of, history_of
-from .schema.identifiers import placed
+from .publish.notifications import wake_address
+from .queue import DEFAULT_CLAIM_CONNECTIONS, Queue, form_of, history_of
+from .schema.identifiers import with_schema
 from .shared.store import PostgresLogs
-from .waking import Waking
+from .waking import Wakeups
 
 if TYPE_CHECKING:
     from streamfw.brokerkit.own_tables.source import RowSource
 
 
-_COPYING: Final = 3600.0  # seconds allowed for copying the messages that were kept for the first groups of a name
+_COPY_TIMEOUT_SECONDS: Final = 3600.0  # for copying the messages that were kept for the first groups of a name
 
 
-def _addresses(subscription: Subscription) -> set[str]:
+def _notification_names(subscription: Subscription) -> set[str]:
     """Return the names in notifications that concern a subscription."""
     name = subscription.name
     table = subscription.source
-    return {name, address_of(table, name)} if isinstance(table, QueueTable) else {name}
+    return {name, wake_address(table, name)} if isinstance(table, QueueTable) else {name}
 
 
 class QueueSources:
     """Registers groups, opens their sources, and lets notifications wake those sources.
 
-    `host` is the connection, which each source gets. `opened` has the sources that are not closed yet.
+    `host` is the connection, which each source gets. `subscriptions` has the sources that are not closed yet.
     """
 
-    def __init__(self, host: Host, access: Access, waking: Waking, own_tables: OwnTables, logs: PostgresLogs) -> None:
+    def __init__(
+        self, host: SourceHost, access: DatabaseAccess, wakeups: Wakeups, own_tables: OwnTables, logs: PostgresLogs
+    ) -> None:
         self._host = host
         self._access = access
-        self._waking = waking
+        self._wakeups = wakeups
         self._own_tables = own_tables
         self._logs = logs
         self._settings = access.settings
-        self.batchers = Batchers(access.quick, access.settings.schema, waking.poller, access.tasks)
-        self.opened: list[QueueSource | RowSource] = []
-        self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
-        self._burst_timer = BurstTimer(self._wake_tables, access.settings.poll)
-        waking.on_silent_commits(self._look_at_tables)
+        self.batchers = Batchers(access.quick_pool, access.settings.schema, wakeups.poller, access.tasks)
+        self.subscriptions: list[QueueSource | RowSource] = []
+        self._subscribe_locks = WeakValueDictionary[str, asyncio.Lock]()  # by queue
+        self._burst_timer = BurstTimer(self._wake_own_table_sources, access.settings.poll)
+        wakeups.on_silent_commits(self._start_polling_own_tables)
         for database in {access.database, access.database.direct}:
-            database.watch.listeners.append(self._reconnected)
+            database.watch.listeners.append(self._on_reconnect)
 
-    def _reconnected(self, is_another: bool) -> None:
-        for source in self.opened:
-            source.reconnected(is_another)
+    def _on_reconnect(self, is_other_server: bool) -> None:
+        for source in self.subscriptions:
+            source.reconnected(is_other_server)
 
     def check(self, subscription: Subscription) -> None:
         """Raise `BrokerRefused` if the connection cannot serve this subscription beside its open ones."""
@@ -79,14 +81,14 @@ class QueueSources:
         a session while it runs."""
         if not subscription.transactional or form_of(subscription, self._settings.form) != "rowlock":
             return []
-        opened = [source.subscription for source in self.opened]
-        locking = [other for other in opened if form_of(other, self._settings.form) == "rowlock"]
+        subscriptions = [source.subscription for source in self.subscriptions]
+        locking = [other for other in subscriptions if form_of(other, self._settings.form) == "rowlock"]
         return pool_mistakes([*locking, subscription], self._settings.pool_size)
 
     async def register_together(self, subscriptions: Sequence[Subscription]) -> None:
         """Register the groups of each name in one step, so that each gets the messages that were kept so far."""
-        role = self._access.shared("registering groups", _COPYING)
-        await register_siblings(role, self._settings.schema, subscriptions)
+        connection = self._access.new_shared("registering groups", _COPY_TIMEOUT_SECONDS)
+        await register_siblings(connection, self._settings.schema, subscriptions)
 
     async def subscribe(self, subscription: Subscription) -> int:
         """Register a group in the standard table, and return the id of its row in the table ``consumer``."""
@@ -94,42 +96,45 @@ class QueueSources:
         name = subscription.name
         group = subscription.group
         # The groups of one name are registered in the order of the calls, because the first gets the kept messages.
-        async with self._subscribing.setdefault(name, asyncio.Lock()):
+        async with self._subscribe_locks.setdefault(name, asyncio.Lock()):
             await self._logs.leave_log(name, group)
-            role = access.shared("subscribing")
-            consumer: int = await role.value(access.statements.subscribe, name, group, subscription.dead_letter)
+            connection = access.new_shared("subscribing")
+            consumer_id: int = await connection.value(
+                access.statements.subscribe, name, group, subscription.dead_letter
+            )
         if (history := history_of(subscription)) is not None:
-            await access.require(HISTORY)
-            await access.publishing.fetch(placed(KEEP_SQL, self._settings.schema), history.days)
-        return consumer
+            await access.require_tables(HISTORY)
+            await access.publishing.fetch(with_schema(KEEP_HISTORY_SQL, self._settings.schema), history.days)
+        return consumer_id
 
     async def open(self, subscription: Subscription) -> Source:
-        """Return a source that has begun. Raises `BrokerError`."""
+        """Open and start the source of a subscription, and let notifications wake it. Raises `BrokerError`."""
         self.check(subscription)
         source: QueueSource | RowSource
         # Advisory locks belong to the whole database, so an election's name includes the schema and the table.
-        scope = self._waking.channel
+        scope = self._wakeups.channel
         if isinstance(subscription.source, QueueTable):
-            source = await self._own_tables.source(subscription, subscription.source)
+            source = await self._own_tables.open_source(subscription, subscription.source)
             scope += f" {self._own_tables.oids[subscription.source.table]}"
         else:
-            source = self._standard_source(subscription, await self.subscribe(subscription))
+            source = self._create_standard_source(subscription, await self.subscribe(subscription))
         self.check(subscription)  # other sources may have opened meanwhile
-        self.opened.append(source)
+        self.subscriptions.append(source)
         try:
-            await source.begin()
+            await source.start()
         except BaseException:
             await source.close()
             raise
-        for address in _addresses(subscription):
-            self._waking.wakes.add(address, source)
+        for address in _notification_names(subscription):
+            self._wakeups.wakes.add(address, source)
         # With an order or a limit, a leader may be unable to take a message that this process could take.
         if subscription.ordered_by is None and subscription.permits is None:
-            self._waking.candidate.add(source, scope)
-        self._waking.listen()
+            self._wakeups.candidate.add(source, scope)
+        self._wakeups.listen()
         return source
 
-    def _standard_source(self, subscription: Subscription, consumer: int) -> QueueSource:
+    def _create_standard_source(self, subscription: Subscription, consumer_id: int) -> QueueSource:
+        """Create the source for a queue of the standard table, in the form that the subscription uses."""
         queue = subscription.source if isinstance(subscription.source, Queue) else Queue(subscription.name)
         lease = float(queue.lease if queue.lease is not None else self._settings.lease)
         form = form_of(subscription, self._settings.form)
@@ -138,37 +143,43 @@ class QueueSources:
             from .rowlock.statements import LockStatements
 
             statements = LockStatements(self._settings.schema)
-            connections = queue.connections or CONNECTIONS
-            return RowLockSource(self._host, subscription, consumer, lease, statements, connections)
+            connections = queue.connections or DEFAULT_CLAIM_CONNECTIONS
+            return RowLockSource(self._host, subscription, consumer_id, lease, statements, connections)
         if form == "advisory":
             from .advisory.locks import AdvisoryLocks
             from .advisory.source import AdvisorySource
-            from .rowlock.source import IDLE
+            from .rowlock.source import MIN_IDLE_TIMEOUT
 
             connect = self._access.database.connect_direct
-            locks = AdvisoryLocks(subscription, connect, self._access.quick, max(lease, IDLE))
-            return AdvisorySource(self._host, subscription, consumer, lease, locks)
-        return LeaseSource(self._host, subscription, consumer, term_of(lease), self.batchers)
+            locks = AdvisoryLocks(subscription, connect, self._access.quick_pool, max(lease, MIN_IDLE_TIMEOUT))
+            return AdvisorySource(self._host, subscription, consumer_id, lease, locks)
+        return LeaseSource(self._host, subscription, consumer_id, term_of(lease), self.batchers)
 
     def forget(self, source: Neighbour) -> None:
         """Stop waking a source that was closed."""
-        for one in self.opened:
-            if one is source:
-                for address in _addresses(one.subscription):
-                    self._waking.wakes.discard(address, source)
-                self._waking.candidate.discard(one)
-        self.opened = [one for one in self.opened if one is not source]
+        for opened in self.subscriptions:
+            if opened is source:
+                for address in _notification_names(opened.subscription):
+                    self._wakeups.wakes.discard(address, source)
+                self._wakeups.candidate.discard(opened)
+        self.subscriptions = [opened for opened in self.subscriptions if opened is not source]
 
-    def _look_at_tables(self) -> None:
-        """Look for rows that came without a notification. The connection's poller does this for the standard table."""
+    def _start_polling_own_tables(self) -> None:
+        """Poll own tables for rows that came without a notification.
+
+        The connection's poller does this for the standard table.
+        """
         if self._own_tables.oids:
-            self._burst_timer.begin()
+            self._burst_timer.restart()
 
-    def _wake_tables(self) -> None:
-        for source in self.opened:
-            if isinstance(source.subscription.source, QueueTable) and source not in self._waking.candidate.asleep:
+    def _wake_own_table_sources(self) -> None:
+        for source in self.subscriptions:
+            if (
+                isinstance(source.subscription.source, QueueTable)
+                and source not in self._wakeups.candidate.standby_sources
+            ):
                 source.wake()
 
-    def stop_looking(self) -> None:
+    def stop_polling(self) -> None:
         """Stop the timer that wakes the sources of the service's tables."""
         self._burst_timer.stop()

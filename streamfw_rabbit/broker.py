@@ -17,20 +17,20 @@ from streamfw.util.addresses import address
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import properties_of
 from streamfw_rabbit.publish.routing import REPLY_TO
-from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream, has_notes
-from streamfw_rabbit.topology.declarations import group_queue, retries
+from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream, has_attempt_log
+from streamfw_rabbit.topology.declarations import can_use_retry_queues, group_queue
 from streamfw_rabbit.topology.exchange import Binding, Exchange
 from streamfw_rabbit.topology.queue import RabbitQueue, binding_mistakes
 
-from .connection import RabbitConnection, may_order, subscription_mistakes
+from .connection import RabbitConnection, subscription_mistakes, supports_ordering
 from .exemptions import differences, exemptions
-from .settings import Auth, Declare, Settings, TransportOption, connection_options, parsed
+from .settings import Auth, Declare, Settings, TransportOption, connection_options, parse_settings
 
 if TYPE_CHECKING:
     from aio_pika.abc import AbstractConnection
 
 
-_RUNG = 1.0  # seconds; the lowest rung of the retry queues
+_SHORTEST_DELAY_SECONDS = 1.0  # the time of the shortest retry queue
 
 
 class RabbitBroker(Broker):
@@ -84,8 +84,8 @@ class RabbitBroker(Broker):
     capabilities = Capabilities(
         settlement="sent",
         retry=True,
-        retry_after=_RUNG,
-        delay=_RUNG,
+        retry_after=_SHORTEST_DELAY_SECONDS,
+        delay=_SHORTEST_DELAY_SECONDS,
         ordered_by=frozenset({"key", "partition"}),
         priorities_option="priorities",
         attempts="durable",
@@ -125,46 +125,49 @@ class RabbitBroker(Broker):
         consumer_timeout: float | None = None,
         json_content_type: bool | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        self._exchanges: list[Exchange] = []
-        settings = parsed(url, **given)
+        self._exchanges: list[Exchange] = []  # the exchanges that publishers name, declared at the start
+        settings = parse_settings(url, **options)
         self._settings = settings
         self.capabilities = msgspec.structs.replace(
             RabbitBroker.capabilities,
             max_body=settings.max_body,
             json_content_type=settings.json_content_type,
             priorities=settings.priorities > 0,
-            delay=_RUNG if settings.declare == "declare" else None,
+            delay=_SHORTEST_DELAY_SECONDS if settings.declare == "declare" else None,
             attempts="durable" if settings.declare == "declare" else "process",
         )
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """See `Broker.capabilities_of`. The server waits for long pauses, and has the notes of attempts, if retry
-        queues can be declared. Priorities depend on the queue. A stream is a log."""
+        """See `Broker.capabilities_of`.
+
+        If retry queues can be declared, long delays wait in the server, and attempts are stored there. Priorities
+        depend on the queue. A stream has the capabilities of a log.
+        """
         source = subscription.source
         if isinstance(source, Stream):
-            return capabilities_of_stream(self.capabilities, has_notes(subscription, source, self._settings))
+            return capabilities_of_stream(self.capabilities, has_attempt_log(subscription, source, self._settings))
         if source is not None and not isinstance(source, RabbitQueue):
             return self.capabilities  # refused in `mistakes`
         # An unsupported order is refused with its reason in `mistakes`.
-        ordered = subscription.ordered_by is not None or may_order(source, self._settings)
-        has_own_queues = retries(subscription, self._settings)
+        can_order = subscription.ordered_by is not None or supports_ordering(source, self._settings)
+        has_retry_queues = can_use_retry_queues(subscription, self._settings)
         return msgspec.structs.replace(
             self.capabilities,
-            retry=has_own_queues,
-            attempts="durable" if has_own_queues else "process",
+            retry=has_retry_queues,
+            attempts="durable" if has_retry_queues else "process",
             # Only one process at a time handles an ordered subscription.
             limits=frozenset({"group", "key"} if subscription.ordered_by is not None else ()),
-            ordered_by=self.capabilities.ordered_by if ordered else frozenset(),
+            ordered_by=self.capabilities.ordered_by if can_order else frozenset(),
             priorities=source is not None and source.priorities is not None,
             longest_pause=self._settings.consumer_timeout / 2,
         )
 
     def queue_of(self, subscription: Subscription) -> Hashable:
         """See `Broker.queue_of`. A plain name has a queue per group, and a `RabbitQueue` has one for all groups."""
-        plain = subscription.source is None
-        return group_queue(subscription.name, subscription.group) if plain else super().queue_of(subscription)
+        is_plain_name = subscription.source is None
+        return group_queue(subscription.name, subscription.group) if is_plain_name else super().queue_of(subscription)
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
         """See `Broker.exemptions_of`."""
@@ -179,7 +182,7 @@ class RabbitBroker(Broker):
         return subscription_mistakes(subscription, self._settings)
 
     def _add_target(self, target: DeclaredTarget) -> str | None:
-        """See `DeclaresTargets`."""
+        """See `DeclaresTargets`. Remember a publisher's exchange, and return what is wrong with it, or None."""
         if not isinstance(target, Exchange):
             return f"{type(target).__name__} is no Exchange of RabbitBroker"
         if target not in self._exchanges:

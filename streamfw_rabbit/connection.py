@@ -1,4 +1,9 @@
-"""An open connection to RabbitMQ."""
+"""An open connection to RabbitMQ, which opens sources, publishes and administers queues. Also the checks of a
+subscription, which `RabbitBroker` shares.
+
+A *plan* lists what must be declared for a subscription; see `topology.TopologyPlan`. An *attempt log* is a queue that
+stores the attempts of messages that are retried in the process; see `AttemptLog`.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +19,31 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishErr
 from streamfw.message import Message, Outgoing
 from streamfw_rabbit.admin.dead_letters import RabbitDeadLetters
 from streamfw_rabbit.admin.queues import count_delayed, queue_name, read_queues
-from streamfw_rabbit.admin.reading import lacks_get, peek_ordered
+from streamfw_rabbit.admin.reading import is_get_refused, peek_ordered
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.broadcasts import BroadcastSource
 from streamfw_rabbit.consume.direct_replies import ReplySource
-from streamfw_rabbit.consume.notebook import Notebook
-from streamfw_rabbit.consume.seats import Seats
+from streamfw_rabbit.consume.notebook import AttemptLog
+from streamfw_rabbit.consume.seats import ChannelAllocator
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.discarding import QueueRemoval
 from streamfw_rabbit.errors import ChannelGone
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.stream.source import StreamSource
-from streamfw_rabbit.stream.stream import Stream, has_notes, stream_mistakes
+from streamfw_rabbit.stream.stream import Stream, has_attempt_log, stream_mistakes
 from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.exchange import Exchange
 from streamfw_rabbit.topology.namesakes import subscriber_warning
 from streamfw_rabbit.topology.queue import RabbitQueue
-from streamfw_rabbit.topology.server_versions import OLDEST, require
-from streamfw_rabbit.topology.upkeep import Upkeep
+from streamfw_rabbit.topology.server_versions import OLDEST_SUPPORTED, require_version
+from streamfw_rabbit.topology.upkeep import RouteMonitor
 
 from .private import AIORMQ
 from .settings import Declare, Settings, connection_options
 
-_CLOSE: Final = 5.0  # seconds to finish publishing
-_PACE: Final = 0.01  # seconds between two checks whether the first attempt has failed
-_CHECK: Final = 5.0  # seconds for an answer of the server
+_CLOSE_TIMEOUT_SECONDS: Final = 5.0  # to finish publishing
+_CONNECT_POLL_SECONDS: Final = 0.01  # between two checks whether the first attempt has failed
+_HEALTH_TIMEOUT_SECONDS: Final = 5.0  # for the server's reply to a health check
 
 
 class RabbitConnection(Administration, Retrying, Discarding, Connection):
@@ -53,8 +58,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self.consuming = ConnectionSupervisor(connection_options(settings, "consuming"), owner=supervisor_of(self))
         self.publishing = ConnectionSupervisor(connection_options(settings, "publishing"), owner=supervisor_of(self))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
-        self._seats = Seats(self.consuming)
-        self._upkeep = Upkeep(self.consuming)
+        self._channel_allocator = ChannelAllocator(self.consuming)
+        self._route_monitor = RouteMonitor(self.consuming)
         self._sources: list[RabbitSource | StreamSource | ReplySource] = []
         self.closed = False
 
@@ -64,10 +69,10 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self.consuming.start()
         self.publishing.start()
         for supervisor in (self.consuming, self.publishing):
-            await _first(supervisor)
+            await _wait_for_first_connection(supervisor)
         connection = self.consuming.current
         if connection is not None:
-            require(connection.server_version, OLDEST, "streamfw")
+            require_version(connection.server_version, OLDEST_SUPPORTED, "streamfw")
 
     def _check_open(self) -> None:
         if self.closed:
@@ -77,15 +82,17 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         """See `Connection.open`."""
         self._check_open()
         if subscription.name.startswith(REPLY_PREFIX) and subscription.source is None:
-            inbox = ReplySource(subscription.name, self.publishing, self.settings, self.publisher, lambda: self.closed)
-            self._sources.append(inbox)
-            return inbox
+            reply_source = ReplySource(
+                subscription.name, self.publishing, self.settings, self.publisher, lambda: self.closed
+            )
+            self._sources.append(reply_source)
+            return reply_source
         if mistakes := list(subscription_mistakes(subscription, self.settings)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
         connection = await self.consuming.connected(self.settings.connect_timeout)
         self._check_open()
-        source = self._source(subscription, connection.channel_max)
-        self._sources = [one for one in self._sources if not one.closed]
+        source = self._new_source(subscription, connection.channel_max)
+        self._sources = [other for other in self._sources if not other.closed]
         self._sources.append(source)
         try:
             await source.open()
@@ -93,10 +100,14 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             self._sources.remove(source)
             await source.close()
             raise
-        given = subscription.source
-        dead = subscription.listed_at
-        if isinstance(given, Stream) and dead and (given.declare or self.settings.declare) == "declare":
-            self.publisher.keeper.keep(dead)
+        source_object = subscription.source
+        dead_letter_queue = subscription.listed_at
+        if (
+            isinstance(source_object, Stream)
+            and dead_letter_queue
+            and (source_object.declare or self.settings.declare) == "declare"
+        ):
+            self.publisher.keep_alive.keep(dead_letter_queue)
         return source
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
@@ -104,21 +115,27 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         same name."""
         self._check_open()
         for exchange in self._exchanges:
-            server = (await self.consuming.connected(self.settings.connect_timeout)).server_version
-            await topology.declare_exchange(self.consuming, exchange, self.settings.declare, "a Publisher", server)
-        queues = [one for one in subscriptions if not isinstance(one.source, Stream)]
-        plans = [
-            topology.plan_of(one, self.settings) for one in queues if not subscription_mistakes(one, self.settings)
+            server_version = (await self.consuming.connected(self.settings.connect_timeout)).server_version
+            await topology.declare_exchange(
+                self.consuming, exchange, self.settings.declare, "a Publisher", server_version
+            )
+        queue_subscriptions = [
+            subscription for subscription in subscriptions if not isinstance(subscription.source, Stream)
         ]
-        found = [await subscriber_warning(self.consuming, plan) for plan in plans]
-        return [warning for warning in found if warning is not None]
+        plans = [
+            topology.plan_of(subscription, self.settings)
+            for subscription in queue_subscriptions
+            if not subscription_mistakes(subscription, self.settings)
+        ]
+        warnings = [await subscriber_warning(self.consuming, plan) for plan in plans]
+        return [warning for warning in warnings if warning is not None]
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
         """See `Broadcasts.open_broadcast`."""
         self._check_open()
         source = BroadcastSource(subscription, await self.consuming.channel())
         try:
-            await source.begin(self.consuming, declares_exchange=self.settings.declare == "declare")
+            await source.start(self.consuming, declares_exchange=self.settings.declare == "declare")
         except BaseException:
             await source.close()
             raise
@@ -137,22 +154,25 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         if plan.declare == "off":
             return "declare='off' leaves its queue to the server's operator"
         connection = await self.consuming.connected(self.settings.connect_timeout)
-        await topology.declare(self.consuming, plan, connection.server_version)
+        await topology.declare_plan(self.consuming, plan, connection.server_version)
         return None
 
-    def _source(self, subscription: Subscription, channel_max: int) -> RabbitSource | StreamSource:
-        channels = 2 if isinstance(subscription.source, Stream) else 1  # the second finds the stream's end
-        consuming = self._seats.free(channels, channel_max)
+    def _new_source(self, subscription: Subscription, channel_max: int) -> RabbitSource | StreamSource:
+        """Create the source of a subscription, on a connection that has enough free channels for it."""
+        channel_count = 2 if isinstance(subscription.source, Stream) else 1  # the second finds the stream's end
+        consuming = self._channel_allocator.find_connection(channel_count, channel_max)
         source: RabbitSource | StreamSource
         if isinstance(subscription.source, Stream):
             source = StreamSource(
-                subscription, subscription.source, self.settings, consuming, self.publisher, self._upkeep
+                subscription, subscription.source, self.settings, consuming, self.publisher, self._route_monitor
             )
         else:
             plan = topology.plan_of(subscription, self.settings)
-            retries = topology.retries(subscription, self.settings)
-            source = RabbitSource(subscription, plan, self.settings, consuming, self.publisher, self._upkeep, retries)
-        self._seats.take(consuming, source, channels)
+            has_retry_queues = topology.can_use_retry_queues(subscription, self.settings)
+            source = RabbitSource(
+                subscription, plan, self.settings, consuming, self.publisher, self._route_monitor, has_retry_queues
+            )
+        self._channel_allocator.reserve(consuming, source, channel_count)
         return source
 
     def publish(self, messages: Sequence[Outgoing]) -> Coroutine[Any, Any, Sequence[PublishError | None]]:
@@ -167,9 +187,9 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         for supervisor in (self.consuming, self.publishing):
             if supervisor.current is None or supervisor.blocked_since is not None:
                 return Health(False, supervisor.describe())
-            asking = supervisor.tasks.call("checking the server", _asked(supervisor))
-            await asyncio.wait({asking}, timeout=_CHECK)  # cancelling it would cost a channel
-            problem = asking.result() if asking.done() else f"no answer in {_CHECK:g} s"
+            probe = supervisor.tasks.call("checking the server", _probe_server(supervisor))
+            await asyncio.wait({probe}, timeout=_HEALTH_TIMEOUT_SECONDS)  # cancelling it would cost a channel
+            problem = probe.result() if probe.done() else f"no answer in {_HEALTH_TIMEOUT_SECONDS:g} s"
             if problem is not None:
                 return Health(False, problem)
         return Health(True)
@@ -183,26 +203,30 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self._check_open()
         if name.startswith(REPLY_PREFIX):
             return 0
-        return await topology.delete(self.consuming, topology.group_queue(name, group))
+        return await topology.delete_group_queue(self.consuming, topology.group_queue(name, group))
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         """See `Administration.queues`. Raises `Unsupported` without `subscriptions`, because AMQP has no list of
         queues."""
         self._check_open()
-        found = await read_queues(self.consuming, subscriptions, self.settings)
-        # A stream keeps the messages that were read, and has the readers of all groups.
-        streams = {(one.name, one.group) for one in subscriptions if isinstance(one.source, Stream)}
-        unknown = {(name, group): QueueStatus(name=name, group=group) for name, group in streams}
-        return [unknown.get((one.name, one.group), one) for one in found]
+        statuses = await read_queues(self.consuming, subscriptions, self.settings)
+        # The counts of a stream would mislead: it keeps the messages that were read, and has the readers of all groups.
+        streams = {
+            (subscription.name, subscription.group)
+            for subscription in subscriptions
+            if isinstance(subscription.source, Stream)
+        }
+        blank_statuses = {(name, group): QueueStatus(name=name, group=group) for name, group in streams}
+        return [blank_statuses.get((status.name, status.group), status) for status in statuses]
 
     async def count_delayed(self, subscription: Subscription) -> int | None:
         """See `Administration.count_delayed`."""
         self._check_open()
         if isinstance(subscription.source, Stream):
             return None
-        sources = [one for one in self._sources if isinstance(one, RabbitSource)]
-        under_way = sum(source.retries_under_way(subscription) for source in sources)
-        return under_way + await count_delayed(self.consuming, subscription, self.settings)
+        sources = [source for source in self._sources if isinstance(source, RabbitSource)]
+        in_flight = sum(source.count_retries_in_flight(subscription) for source in sources)
+        return in_flight + await count_delayed(self.consuming, subscription, self.settings)
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`. Meanwhile no subscriber can get these messages. Before RabbitMQ 4.3, this counts
@@ -212,46 +236,49 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         try:
             return await (await self.dead_letters(queue)).list(limit)
         except ChannelGone as error:
-            if not lacks_get(error):
+            if not is_get_refused(error):
                 raise
         return await peek_ordered(self.consuming, queue, limit)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
-        """See `Retrying.retries`. Only with an order and for streams, from their notes, so without bodies and headers.
-        Retry queues are not read, because that would change the pauses of their messages."""
+        """See `Retrying.retries`.
+
+        Only ordered subscribers and streams list their retries. They come from the attempt log, and so have no bodies
+        and headers. Retry queues are not read, because that would change the delays of their messages.
+        """
         self._check_open()
         source = subscription.source
         ordered = subscription.ordered_by is not None
-        if isinstance(source, Stream) and has_notes(subscription, source, self.settings):
+        if isinstance(source, Stream) and has_attempt_log(subscription, source, self.settings):
             queue = topology.group_queue(source.name, subscription.group)
-        elif not isinstance(source, Stream) and ordered and topology.retries(subscription, self.settings):
+        elif not isinstance(source, Stream) and ordered and topology.can_use_retry_queues(subscription, self.settings):
             queue = queue_name(subscription, self.settings)
         else:
             return ()
-        notebook = Notebook(topology.queue_ladder(queue), self.consuming, self.publisher, read_only=True)
+        attempt_log = AttemptLog(topology.queue_ladder(queue), self.consuming, self.publisher, read_only=True)
         try:
-            notes = await notebook.read()
+            records = await attempt_log.read()
         finally:
-            await notebook.close()
-        holds = ordered and subscription.retries_hold_key
+            await attempt_log.close()
+        retries_hold_key = ordered and subscription.retries_hold_key
         waiting = [
             RetryingMessage(
                 name=subscription.name,
                 body=b"",
-                message_id=note.message_id,
-                key=note.key,
-                attempt=note.count,
-                error=note.error,
-                due=note.written + note.pause,
-                holds_key=holds and (note.key is not None or subscription.ordered_by == "partition"),
+                message_id=record.message_id,
+                key=record.key,
+                attempt=record.count,
+                error=record.error,
+                due=record.written + record.pause,
+                holds_key=retries_hold_key and (record.key is not None or subscription.ordered_by == "partition"),
             )
-            for note in notes.values()
-            if 0 < note.pause_left() < math.inf  # numbers about the queue last for ever
+            for record in records.values()
+            if 0 < record.remaining_delay() < math.inf  # records about the queue itself never become due
         ]
-        return sorted(waiting, key=lambda one: one.due)[:limit]
+        return sorted(waiting, key=lambda retry: retry.due)[:limit]
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`. No pause can be ended, because the retry queues cannot give up a single message."""
+        """See `Retrying.retry_now`. Always returns 0, because a single message cannot be taken out of a retry queue."""
         self._check_open()
         return 0
 
@@ -270,8 +297,10 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         return QueueRemoval(self.consuming, self.publisher, self.settings, subscription, removal).portions()
 
     async def dead_letters(self, name: str) -> DeadLetters:
-        """See `Administration.dead_letters`: letters without a subscriber. If a group has subscribed to them, it has
-        received them."""
+        """See `Administration.dead_letters`.
+
+        These are only dead letters without a subscriber. If a group has subscribed to them, it has received them.
+        """
         self._check_open()
         return RabbitDeadLetters(self.consuming, self.publisher, name, lambda: self.closed)
 
@@ -281,26 +310,29 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             return
         self.closed = True
         await asyncio.gather(*(source.close() for source in self._sources))
-        await self._upkeep.close()
-        await self.publisher.close(asyncio.get_running_loop().time() + _CLOSE)
-        await asyncio.gather(*(one.close() for one in self._seats.supervisors), self.publishing.close())
+        await self._route_monitor.close()
+        await self.publisher.close(asyncio.get_running_loop().time() + _CLOSE_TIMEOUT_SECONDS)
+        await asyncio.gather(
+            *(supervisor.close() for supervisor in self._channel_allocator.supervisors), self.publishing.close()
+        )
 
 
-async def _first(supervisor: ConnectionSupervisor) -> None:
-    """Wait for a connection, or until all hosts have failed once."""
-    failed: list[BrokerError] = []
+async def _wait_for_first_connection(supervisor: ConnectionSupervisor) -> None:
+    """Wait for a connection. Raises a `BrokerError` after a refusal, or when all hosts have failed once."""
+    errors: list[BrokerError] = []
     while supervisor.current is None:
-        if supervisor.refused is not None:
+        if supervisor.final_refusal is not None:
             await supervisor.connected(0)  # raises
         error = supervisor.last_error
-        if error is not None and error not in failed:
-            failed.append(error)
-            if len(failed) >= len(supervisor.options.hosts):
+        if error is not None and error not in errors:
+            errors.append(error)
+            if len(errors) >= len(supervisor.options.hosts):
                 raise error
-        await asyncio.sleep(_PACE)
+        await asyncio.sleep(_CONNECT_POLL_SECONDS)
 
 
-async def _asked(supervisor: ConnectionSupervisor) -> str | None:
+async def _probe_server(supervisor: ConnectionSupervisor) -> str | None:
+    """Make a round trip to the server. Return the error's text, or None if it worked."""
     try:
         async with supervisor.declarations("asking whether it is there"):
             return None
@@ -308,12 +340,13 @@ async def _asked(supervisor: ConnectionSupervisor) -> str | None:
         return str(error)
 
 
-def may_order(source: RabbitQueue | None, settings: Settings) -> bool:
-    """Return whether a queue has a single active consumer, as far as we know."""
-    return _mode(source, settings) == "declare" or (source is not None and source.single_active)
+def supports_ordering(source: RabbitQueue | None, settings: Settings) -> bool:
+    """Return whether the queue has a single active consumer, which ordering needs, as far as we know."""
+    return _declare_mode(source, settings) == "declare" or (source is not None and source.single_active)
 
 
-def _mode(source: RabbitQueue | None, settings: Settings) -> Declare:
+def _declare_mode(source: RabbitQueue | None, settings: Settings) -> Declare:
+    """Return the ``declare=`` that applies to a queue: its own, or else the broker's."""
     return settings.declare if source is None else source.declare or settings.declare
 
 
@@ -322,21 +355,23 @@ def subscription_mistakes(subscription: Subscription, settings: Settings) -> lis
     source = subscription.source
     if source is not None and not isinstance(source, RabbitQueue | Stream):
         return [f"{type(source).__name__} is not a source of RabbitBroker"]
-    found = topology.plain_mistakes(subscription)
+    mistakes = topology.plain_name_mistakes(subscription)
     if isinstance(source, Stream):
-        return [*found, *stream_mistakes(subscription, source)]
+        return [*mistakes, *stream_mistakes(subscription, source)]
     if isinstance(source, RabbitQueue):
         if subscription.dead_letter == source.name:
-            found.append(
+            mistakes.append(
                 f"dead_letter={source.name!r}: this is the queue itself; dead letters would come back for ever"
             )
         if subscription.dead_letter != subscription.listed_at and (source.exclusive or source.auto_delete):
-            found.append("on_dead_letter: its letters would outlive this temporary queue unread: use a lasting queue")
-        found += source.mistakes(subscription.dead_letter is not None)
-    if subscription.ordered_by is not None and not may_order(source, settings):
-        said = f"ordered_by={subscription.ordered_by!r} with declare={_mode(source, settings)!r}"
-        found.append(
-            f"{said}: an order needs a queue that has a single active consumer, and nobody can see whether this one "
+            mistakes.append(
+                "on_dead_letter: its letters would outlive this temporary queue unread: use a lasting queue"
+            )
+        mistakes += source.mistakes(subscription.dead_letter is not None)
+    if subscription.ordered_by is not None and not supports_ordering(source, settings):
+        options = f"ordered_by={subscription.ordered_by!r} with declare={_declare_mode(source, settings)!r}"
+        mistakes.append(
+            f"{options}: an order needs a queue that has a single active consumer, and nobody can see whether this one "
             "has; say RabbitQueue(.., single_active=True) if so"
         )
-    return found
+    return mistakes

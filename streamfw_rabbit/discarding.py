@@ -1,9 +1,12 @@
-"""Removes messages from the queue of one group, and from its retry queues.
+"""Removes messages from the queue of one group, and from its retry queues, for `Discarding.remove`.
 
-Theory of operation
-    The server purges a queue by itself. But it names no ids, and AMQP cannot reach a single message. For those, the
-    messages are taken in order, and the others return to their places. A queue with a single active consumer gives
-    messages only to that consumer, so its group must be stopped. Messages that a consumer has are invisible.
+The server can purge a queue by itself. But a purge reports no ids, and AMQP cannot address a single message. If ids are
+needed, the messages are therefore taken in order, and those that stay return to their positions. A queue with a single
+active consumer gives messages only to that consumer, so its group must be stopped. Messages that a consumer has fetched
+are invisible.
+
+A *ladder* is a chain of retry queues; see `RetryLadder`. The *attempt log* stores the attempts of messages; see
+`AttemptLog`.
 """
 
 from __future__ import annotations
@@ -17,22 +20,24 @@ import msgspec
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.message import Message
-from streamfw_rabbit.admin.dead_letters import Table, Taken, message_of
+from streamfw_rabbit.admin.dead_letters import QueueBrowser, TakenMessage, message_of
 from streamfw_rabbit.admin.queues import queue_name, status_of
-from streamfw_rabbit.admin.reading import only_for_its_consumer, reading
+from streamfw_rabbit.admin.reading import reading, single_consumer_refusal
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import stored_route
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.consume.notebook import Note, Notebook
+from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import ladders_of, plan_of, queue_ladder
 
-_PAGE: Final = 32  # messages that a search takes at a time
+_SEARCH_PAGE_SIZE: Final = 32  # messages that a search takes at a time
 
 
-class _Discarded(Message, gc=False, kw_only=True):
-    """The `letters.Original` of a message that no subscriber has fetched."""
+class _DiscardedMessage(Message, gc=False, kw_only=True):
+    """A message that no subscriber has fetched, with the AMQP fields that its dead letter needs; see
+    `OriginalDelivery`.
+    """
 
     properties: Properties
     exchange: str
@@ -58,94 +63,115 @@ class QueueRemoval:
         self._removal = removal
         self._plan = plan_of(subscription, settings)
         self._queue = queue_name(subscription, settings)
-        self._consumers = 0
+        self._consumer_count = 0
 
     async def portions(self) -> AsyncIterator[Portion]:
-        """Remove the messages."""
+        """Remove the messages, and yield a report after each step."""
         group = self._subscription.group
         ladders = list(ladders_of(self._plan)) if group else []
-        common = ladders.pop() if ladders and self._plan.exchange is not None else None
-        rungs = [queue for ladder in ladders for queue in reversed(await ladder.existing(self._supervisor))]
-        status = await status_of(self._supervisor, self._subscription.name, group, self._queue, kept=not group)
+        # The last ladder of a name with an exchange has the delayed messages of all groups, so it is not purged.
+        delay_ladder = ladders.pop() if ladders and self._plan.exchange is not None else None
+        retry_queues = [
+            queue for ladder in ladders for queue in reversed(await ladder.existing_queues(self._supervisor))
+        ]
+        status = await status_of(self._supervisor, self._subscription.name, group, self._queue, is_kept_alive=not group)
         if status is None:
             return
-        self._consumers = status.consumers or 0
-        reads = self._removal.needs_ids or self._removal.message_id is not None
-        if reads and self._consumers and "x-single-active-consumer" in self._plan.arguments:
-            raise only_for_its_consumer(self._removal.step, self._queue)
+        self._consumer_count = status.consumers or 0
+        must_read = self._removal.needs_ids or self._removal.message_id is not None
+        if must_read and self._consumer_count and "x-single-active-consumer" in self._plan.arguments:
+            raise single_consumer_refusal(self._removal.step, self._queue)
         if self._removal.message_id is not None:
-            delays = [] if common is None else await common.existing(self._supervisor)
-            yield await self._discard([*rungs, *delays])
+            delay_queues = [] if delay_ladder is None else await delay_ladder.existing_queues(self._supervisor)
+            yield await self._discard_by_id([*retry_queues, *delay_queues])
         else:
-            for queue in (*rungs, self._queue):  # in the direction in which messages move
+            for queue in (*retry_queues, self._queue):  # in the direction in which messages move
                 async for portion in self._purge(queue):
                     yield portion
-            await self._forget_notes(None)
-            if common is not None and (delayed := await self._count(await common.existing(self._supervisor))):
+            await self._remove_attempt_records(None)
+            if delay_ladder is not None and (
+                delayed := await self._count_waiting(await delay_ladder.existing_queues(self._supervisor))
+            ):
                 yield Portion(note=f"{delayed:,} delayed messages stay: they wait once for all groups of the name.")
-        if self._consumers:
+        if self._consumer_count:
             yield Portion(note="Messages that running workers have fetched stay. RabbitMQ does not count them.")
 
-    def _table(self, queue: str) -> AbstractAsyncContextManager[Table | None]:
+    def _browse(self, queue: str) -> AbstractAsyncContextManager[QueueBrowser | None]:
         return reading(self._supervisor, queue, self._removal.step)
 
-    async def _count(self, queues: list[str]) -> int:
+    async def _count_waiting(self, queues: list[str]) -> int:
         count = 0
         for queue in queues:
-            async with self._table(queue) as table:
-                count += 0 if table is None else await table.waiting()
+            async with self._browse(queue) as browser:
+                count += 0 if browser is None else await browser.count_waiting()
         return count
 
     async def _purge(self, queue: str) -> AsyncIterator[Portion]:
-        async with self._table(queue) as table:
-            if table is None:
+        """Empty a queue. Its messages are read and acknowledged one by one only if their ids are needed."""
+        async with self._browse(queue) as browser:
+            if browser is None:
                 return
             if not self._removal.needs_ids:
-                yield Portion(unread=await table.purge())
+                yield Portion(unread=await browser.purge())
                 return
-            left = await table.waiting()
-            while left > 0 and (taken := await table.take(min(left, PORTION))):
-                left -= len(taken)
-                for one in taken:
-                    await table.end(one)
-                await table.waiting()  # its answer shows that the server has the acknowledgements
-                yield Portion([one.properties.message_id or "" for one in taken])
+            remaining = await browser.count_waiting()
+            while remaining > 0 and (taken := await browser.take(min(remaining, PORTION))):
+                remaining -= len(taken)
+                for message in taken:
+                    await browser.ack(message)
+                await browser.count_waiting()  # its reply shows that the server has the acknowledgements
+                yield Portion([message.properties.message_id or "" for message in taken])
 
-    async def _discard(self, rungs: list[str]) -> Portion:
-        """Remove the first message with the id. Each further look would count as a delivery of other messages."""
-        async with self._table(self._queue) as table:
-            waiting = 0 if table is None else await table.waiting()
-            left = min(waiting, PORTION)
-            while table is not None and left > 0 and (taken := await table.take(min(left, _PAGE))):
-                left -= len(taken)
-                for one in taken:
-                    if one.properties.message_id == self._removal.message_id:
-                        return await self._end(table, one)
-        notes = []
+    async def _discard_by_id(self, retry_queues: list[str]) -> Portion:
+        """Remove the first message with the id, or explain why it may have been missed.
+
+        The search ends there, because taking a further message would count as a delivery of it. `retry_queues` are only
+        counted.
+        """
+        async with self._browse(self._queue) as browser:
+            waiting = 0 if browser is None else await browser.count_waiting()
+            remaining = min(waiting, PORTION)
+            while (
+                browser is not None
+                and remaining > 0
+                and (taken := await browser.take(min(remaining, _SEARCH_PAGE_SIZE)))
+            ):
+                remaining -= len(taken)
+                for message in taken:
+                    if message.properties.message_id == self._removal.message_id:
+                        return await self._remove_message(browser, message)
+        explanations = []
         if waiting > PORTION:
-            notes.append(f"Only the first {PORTION:,} messages were searched, because each look counts as a delivery.")
-        if retries := await self._count(rungs):
-            notes.append(
-                f"RabbitMQ cannot {self._removal.step} while it is delayed or in a retry queue, as {retries:,} are: "
+            explanations.append(
+                f"Only the first {PORTION:,} messages were searched, because each look counts as a delivery."
+            )
+        if delayed_count := await self._count_waiting(retry_queues):
+            explanations.append(
+                f"RabbitMQ cannot {self._removal.step} while it is delayed or in a retry queue, as {delayed_count:,} "
+                "are: "
                 "try again when it is due."
             )
-        return Portion(note=" ".join(notes))
+        return Portion(note=" ".join(explanations))
 
-    async def _end(self, table: Table, one: Taken) -> Portion:
-        message = message_of(self._subscription.name, one)
+    async def _remove_message(self, browser: QueueBrowser, taken: TakenMessage) -> Portion:
+        """Acknowledge a message, after publishing its dead letter if the removal asks for one."""
+        message = message_of(self._subscription.name, taken)
         if self._removal.letter is not None:
-            await self._bury(message, one)
-        await table.end(one)
-        await table.waiting()  # as in `_purge`
-        await self._forget_notes(message.message_id)
+            await self._publish_dead_letter(message, taken)
+        await browser.ack(taken)
+        await browser.count_waiting()  # as in `_purge`
+        await self._remove_attempt_records(message.message_id)
         return Portion([message.message_id])
 
-    async def _bury(self, message: Message, taken: Taken) -> None:
-        async with self._notebook() as (_, notes):
-            note = next((one for one in notes.values() if one.message_id == message.message_id), Note(1))
-        letter = self._removal.letter_of(self._subscription, message, note.count - 1, note.error)
+    async def _publish_dead_letter(self, message: Message, taken: TakenMessage) -> None:
+        """Publish the dead letter of a message, with the attempts and the last error from the attempt log."""
+        async with self._open_attempt_log() as (_, records):
+            record = next(
+                (stored for stored in records.values() if stored.message_id == message.message_id), AttemptRecord(1)
+            )
+        dead_letter = self._removal.letter_of(self._subscription, message, record.count - 1, record.error)
         exchange, routing_key = stored_route(taken.properties.headers) or taken.route
-        letter.original = _Discarded(
+        dead_letter.original = _DiscardedMessage(
             **msgspec.structs.asdict(message),
             properties=taken.properties,
             exchange=exchange,
@@ -153,22 +179,24 @@ class QueueRemoval:
             last_route=taken.route,
             dead_letter_key=self._plan.dead_letter_key,
         )
-        for refusal in filter(None, await self._publisher.publish([letter])):
+        for refusal in filter(None, await self._publisher.publish([dead_letter])):
             raise refusal
 
-    async def _forget_notes(self, message_id: str | None) -> None:
-        """Remove the notes of the retries that are gone (None: all), or they would still be listed."""
-        if self._consumers:  # they have the messages that wait for a retry
+    async def _remove_attempt_records(self, message_id: str | None) -> None:
+        """Remove the attempt records of a removed message (None: of all), or its retry would still be listed."""
+        # The messages that wait for a retry are in the consumers' processes, and so were not removed.
+        if self._consumer_count:
             return
-        async with self._notebook() as (notebook, notes):
-            for name, note in notes.items():
-                if note.message_id and message_id in (None, note.message_id):
-                    notebook.remove(name)
+        async with self._open_attempt_log() as (attempt_log, records):
+            for name, record in records.items():
+                if record.message_id and message_id in (None, record.message_id):
+                    attempt_log.remove(name)
 
     @asynccontextmanager
-    async def _notebook(self) -> AsyncIterator[tuple[Notebook, dict[str, Note]]]:
-        notebook = Notebook(queue_ladder(self._queue), self._supervisor, self._publisher, read_only=True)
+    async def _open_attempt_log(self) -> AsyncIterator[tuple[AttemptLog, dict[str, AttemptRecord]]]:
+        """Yield the queue's attempt log and its records by name."""
+        attempt_log = AttemptLog(queue_ladder(self._queue), self._supervisor, self._publisher, read_only=True)
         try:
-            yield notebook, await notebook.read()
+            yield attempt_log, await attempt_log.read()
         finally:
-            await notebook.close()
+            await attempt_log.close()

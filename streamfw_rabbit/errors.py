@@ -1,4 +1,4 @@
-"""Translates RabbitMQ's answers into errors of streamfw.
+"""Translates RabbitMQ's replies into errors of streamfw.
 
     BrokerUnavailable        transient
     └── ChannelGone          the channel (or its connection) ended during a call; `closed` says why
@@ -8,7 +8,7 @@
     └── PreconditionFailed   406, or 541 for a deprecated feature: the server refuses the request as it is
         └── TopologyMismatch   it exists with other arguments
 
-403, 404, 406 and 530 as the answer to a call or a handshake are permanent, because only a person can change the reason.
+403, 404, 406 and 530 as the reply to a call or a handshake are permanent, because only a person can change the reason.
 All others may go away: 320 (the server stops, or an operator closes the connection), 405 (the previous owner of an
 exclusive queue is still there), and a lost socket. The end of an open channel is always transient, and opening the next
 one shows whether the reason is permanent. 541 is transient too, unless it names a feature that is not permitted any
@@ -28,7 +28,7 @@ from pamqp.exceptions import PAMQPException
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 
-class Closed(msgspec.Struct, frozen=True):
+class CloseReason(msgspec.Struct, frozen=True):
     """Why a channel or a connection ended.
 
     - ``channel``: the server closed the channel, with AMQP's `code` and `text`. Other channels of the connection stay
@@ -43,9 +43,15 @@ class Closed(msgspec.Struct, frozen=True):
     text: str = ""
 
     def __str__(self) -> str:
-        who = {"channel": "the server closed the channel", "connection": "the server closed the connection"}
-        what = who.get(self.kind, "the connection was lost" if self.kind == "lost" else "closed by us")
-        return f"{what}: {self.code} {self.text}" if self.code else f"{what}: {self.text}" if self.text else what
+        descriptions = {"channel": "the server closed the channel", "connection": "the server closed the connection"}
+        description = descriptions.get(self.kind, "the connection was lost" if self.kind == "lost" else "closed by us")
+        return (
+            f"{description}: {self.code} {self.text}"
+            if self.code
+            else f"{description}: {self.text}"
+            if self.text
+            else description
+        )
 
 
 LIBRARY_ERRORS: Final = (driver.AMQPError, driver.ChannelInvalidStateError)
@@ -61,7 +67,7 @@ DRIVER_ERRORS: Final = (
 )
 """Everything that calls of aiormq raise, including errors of the socket."""
 
-_CODES: Final[dict[type[BaseException], int]] = {
+_REPLY_CODES: Final[dict[type[BaseException], int]] = {
     driver.ConnectionFrameError: 501,
     driver.ConnectionSyntaxError: 502,
     driver.ConnectionCommandInvalid: 503,
@@ -77,23 +83,24 @@ _CODES: Final[dict[type[BaseException], int]] = {
     driver.ChannelLockedResource: 405,
     driver.ChannelPreconditionFailed: 406,
 }
-# Temporary reasons with one of those codes: the node of a durable queue is away (404), another consumer has exclusive
-# access (403), a token has expired (403), a stream is restarting (406), or the limit of connections is reached (530).
-_PASSING: Final = re.compile(
+# Temporary reasons that come with a usually permanent code: the node of a durable queue is down (404), another consumer
+# has exclusive access (403), a token has expired (403), a stream is restarting (406), or the limit of connections is
+# reached (530).
+_TRANSIENT_TEXT: Final = re.compile(
     "down or inaccessible|stopped by supervisor|is down|timeout|exclusive use|limit|has expired"
     "|does not have a (?:running )?replica",
     re.IGNORECASE,
 )
 # A feature that is not permitted any more closes the whole connection (seen on 4.0 and 4.3).
-_DENIED: Final = re.compile(r"INTERNAL_ERROR - Feature `\w+` is deprecated")
-_QUOTED: Final = re.compile("'[^']*'")
-_INEQUIVALENT: Final = re.compile(
+_DEPRECATED_FEATURE_TEXT: Final = re.compile(r"INTERNAL_ERROR - Feature `\w+` is deprecated")
+_QUOTED_NAME: Final = re.compile("'[^']*'")
+_INEQUIVALENT_ARGUMENT_TEXT: Final = re.compile(
     r"inequivalent arg '(?P<argument>[^']*)' for (?P<kind>queue|exchange) '(?P<name>.*)' in vhost '.*': "
     r"received (?P<declared>.*) but current is (?P<actual>.*)"
 )
 
 
-_WAYS_OUT: Final = {
+_ADVICE_BY_ARGUMENT: Final = {
     "x-queue-type": "Say RabbitQueue(.., type=) as it is, or delete the queue when it is empty",
     "x-dead-letter-exchange": "It is what dead_letter= of the subscriber says",
     "x-single-active-consumer": "It is what ordered_by= of the subscriber, or single_active=, says",
@@ -103,7 +110,7 @@ _WAYS_OUT: Final = {
 class ChannelGone(BrokerUnavailable):
     """The channel or its connection ended; `closed` says why. A new channel is needed to continue."""
 
-    def __init__(self, closed: Closed, doing: str = "") -> None:
+    def __init__(self, closed: CloseReason, doing: str = "") -> None:
         super().__init__(f"{doing}: {closed}" if doing else str(closed))
         self.closed = closed
 
@@ -133,7 +140,8 @@ class TopologyMismatch(PreconditionFailed):
     def __init__(self, queue: str, argument: str, declared: str, actual: str, kind: str = "queue") -> None:
         super().__init__(
             f"{kind} {queue!r} exists with other properties: {argument} is {actual}, declared was {declared}. "
-            f"That {kind} was not changed. {_WAYS_OUT.get(argument, 'Declare what it has')}; or declare nothing of "
+            f"That {kind} was not changed. {_ADVICE_BY_ARGUMENT.get(argument, 'Declare what it has')}; or declare "
+            "nothing of "
             f"what is there already: declare='passive' (or 'off')"
         )
         self.queue = queue
@@ -143,32 +151,35 @@ class TopologyMismatch(PreconditionFailed):
         self.actual = actual
 
 
-def is_fatal(closed: Closed) -> bool:
-    """Return whether an answer to a call or a handshake stays the same until a person acts."""
-    said = _QUOTED.sub("", closed.text)  # a queue may be named "timeout", and an argument "x-delivery-limit"
-    return _is_denied(closed) or (closed.code in (403, 404, 406, 530) and not _PASSING.search(said))
+def is_permanent(closed: CloseReason) -> bool:
+    """Return whether the reply to a call or a handshake stays the same until a person acts."""
+    # A queue may be named "timeout", and an argument "x-delivery-limit".
+    text_without_names = _QUOTED_NAME.sub("", closed.text)
+    return _is_deprecated_feature(closed) or (
+        closed.code in (403, 404, 406, 530) and not _TRANSIENT_TEXT.search(text_without_names)
+    )
 
 
-def _is_denied(closed: Closed) -> bool:
-    return closed.code == 541 and _DENIED.match(closed.text) is not None
+def _is_deprecated_feature(closed: CloseReason) -> bool:
+    return closed.code == 541 and _DEPRECATED_FEATURE_TEXT.match(closed.text) is not None
 
 
-def closing_error(closed: Closed, doing: str) -> BrokerError:
+def error_for_close(closed: CloseReason, doing: str) -> BrokerError:
     """Return the error for a call that was answered by a close. `doing` says which call, for the message."""
-    if not is_fatal(closed):
+    if not is_permanent(closed):
         return ChannelGone(closed, doing)
-    told = f"{doing}: {closed}"
+    text = f"{doing}: {closed}"
     if closed.code == 404:
-        return NotFound(told)
+        return NotFound(text)
     if closed.code in (403, 530):
-        return AccessRefused(f"{told}{_credentials_hint(closed)}")
-    found = _INEQUIVALENT.search(closed.text)
-    if found is None:
-        return PreconditionFailed(told)
-    return TopologyMismatch(found["name"], found["argument"], found["declared"], found["actual"], found["kind"])
+        return AccessRefused(f"{text}{_credentials_hint(closed)}")
+    match = _INEQUIVALENT_ARGUMENT_TEXT.search(closed.text)
+    if match is None:
+        return PreconditionFailed(text)
+    return TopologyMismatch(match["name"], match["argument"], match["declared"], match["actual"], match["kind"])
 
 
-def _credentials_hint(closed: Closed) -> str:
+def _credentials_hint(closed: CloseReason) -> str:
     if "Login was refused" in closed.text or "ACCESS_REFUSED - Login" in closed.text:
         return "; check user and password. The user guest may only connect from the server's own machine"
     if "vhost" in closed.text and "not found" in closed.text:
@@ -176,24 +187,29 @@ def _credentials_hint(closed: Closed) -> str:
     return ""
 
 
-def reason(error: BaseException | None) -> Closed:
-    """Return what an exception of aiormq says about an end, with code and text if the server sent them."""
+def close_reason_of(error: BaseException | None) -> CloseReason:
+    """Return why a channel or connection ended, from an exception of aiormq, with code and text if the server sent
+    them. Without an exception, we closed it ourselves.
+    """
     if error is None:
-        return Closed("local")
-    code = next((code for kind, code in _CODES.items() if isinstance(error, kind)), 0)
+        return CloseReason("local")
+    code = next((code for error_type, code in _REPLY_CODES.items() if isinstance(error, error_type)), 0)
     text = str(error.args[0]) if error.args else ""
     if not code and isinstance(error, (driver.ConnectionClosed, driver.ChannelClosed)) and len(error.args) == 2:
         code = error.args[0] or 0
         text = str(error.args[1] or "")
     if isinstance(error, (driver.ChannelClosed, driver.AMQPChannelError)):
-        return Closed("channel" if code else "local", code, text)
+        return CloseReason("channel" if code else "local", code, text)
     if code:
-        return Closed("connection", code, text)
-    return Closed("lost", 0, f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)
+        return CloseReason("connection", code, text)
+    return CloseReason("lost", 0, f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)
 
 
-def translated(error: BaseException, doing: str) -> BrokerError:
-    """Translate an exception of aiormq. Raise the result from it."""
+def translate_error(error: BaseException, doing: str) -> BrokerError:
+    """Return the `BrokerError` for an exception of aiormq.
+
+    `doing` says which call failed. Raise the result from `error`.
+    """
     if isinstance(error, BrokerError):
         return error
-    return closing_error(reason(error), doing)
+    return error_for_close(close_reason_of(error), doing)

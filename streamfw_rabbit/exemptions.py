@@ -1,4 +1,8 @@
-"""The promises that RabbitMQ does not keep, and its other differences from the usual broker."""
+"""The promises of `streamfw.contracts.promises` that RabbitMQ does not keep, and its other differences from the usual
+broker.
+
+Each `Exemption` names the promises, and gives the reason. `RabbitBroker` returns those that apply to a subscription.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ _ONE_POSITION: Final = Exemption(
     ("no repeats",),
     "the group stores one position, so a stop repeats the finished messages that follow an unfinished one",
 )
-_NO_NOTES: Final = Exemption(
+_NO_ATTEMPT_LOG: Final = Exemption(
     ("pause lasts", "count lasts", "last error", "crash counts", "poison message"),
     "no queue stores the attempts, so after a stop a retry comes at once, as attempt 1. On a quorum queue, a retry "
     "that waits through more than delivery_limit= (20) restarts becomes a dead letter. Only that limit ends a message "
@@ -54,25 +58,25 @@ _WHOLE_HISTORY: Final = Exemption(
 )
 
 
-def exemptions(subscription: Subscription, can: Capabilities) -> Iterator[Exemption]:
-    """Yield the exceptions of a subscription with these capabilities."""
-    yield _NO_NOTES if can.attempts == "process" else _FIRST_CRASH
+def exemptions(subscription: Subscription, capabilities: Capabilities) -> Iterator[Exemption]:
+    """Yield the exemptions of a subscription with these capabilities."""
+    yield _NO_ATTEMPT_LOG if capabilities.attempts == "process" else _FIRST_CRASH
     if subscription.ordered_by == "key":
         yield _ONE_SEQUENCE
     if isinstance(subscription.source, Stream):
-        yield from _of_stream(subscription.source)
+        yield from _stream_exemptions(subscription.source)
     else:
-        yield from _of_queue(subscription)
+        yield from _queue_exemptions(subscription)
 
 
-def _of_stream(stream: Stream) -> Iterator[Exemption]:
+def _stream_exemptions(stream: Stream) -> Iterator[Exemption]:
     yield _ONE_POSITION
     yield _ONE_READER
     if stream.offset == "first":
         yield _WHOLE_HISTORY
 
 
-def _of_queue(subscription: Subscription) -> Iterator[Exemption]:
+def _queue_exemptions(subscription: Subscription) -> Iterator[Exemption]:
     queue = subscription.source if isinstance(subscription.source, RabbitQueue) else None
     ordered = subscription.ordered_by is not None
     if not ordered:
@@ -87,7 +91,7 @@ def _of_queue(subscription: Subscription) -> Iterator[Exemption]:
 
 
 def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+    """Yield how RabbitMQ differs from the usual broker for a subscription, as pairs of a subject and a phrase."""
     yield "setup", "a declared queue cannot change, so changing ordered_by= or dead_letter= needs a new name"
     yield "names", "110 characters with the group"
     yield "a killed process", "frees its messages at once"

@@ -18,12 +18,12 @@ from streamfw_rabbit.amqp.connecting import ConnectionOptions
 
 Declare: TypeAlias = Literal["declare", "passive", "off"]
 
-LEAST_LIMIT: Final = 20
+MIN_DELIVERY_LIMIT: Final = 20
 
 Auth: TypeAlias = Literal["plain", "external"]
 TransportOption: TypeAlias = Literal["auto", "aiormq", "fast"]
 
-_SECURE: Final = "amqps://"
+_TLS_SCHEME: Final = "amqps://"
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
@@ -47,7 +47,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     transport: TransportOption = "auto"
     declare: Declare = "declare"
     keep_queues: bool = True
-    delivery_limit: int = LEAST_LIMIT
+    delivery_limit: int = MIN_DELIVERY_LIMIT
     max_body: int = 16 * 1024 * 1024
     window: int = 1000
     window_bytes: int = 8 * 1024 * 1024
@@ -58,7 +58,9 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     json_content_type: bool = False
 
     def __post_init__(self) -> None:
-        refuse((*_choice_mistakes(self), *range_mistakes(self, _RANGES, _WHOLE), *_mistakes_together(self)))
+        refuse(
+            (*_choice_mistakes(self), *range_mistakes(self, _RANGES, _INTEGER_OPTIONS), *_combination_mistakes(self))
+        )
         if self.tls:
             tls_context(self.ca, self.cert, self.key)
 
@@ -67,7 +69,7 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "heartbeat": (0, 3600),
     "password_refresh": (0.1, 86_400),
     "connect_timeout": (0.1, 600),
-    "delivery_limit": (LEAST_LIMIT, 2**31 - 1),
+    "delivery_limit": (MIN_DELIVERY_LIMIT, 2**31 - 1),
     "max_body": (1, 512 * 1024 * 1024),
     "window": (1, 100_000),
     "window_bytes": (1024, 1024**3),
@@ -76,25 +78,26 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "priorities": (0, 255),
     "consumer_timeout": (0.1, 10**7),
 }
-_WHOLE: Final = frozenset({"heartbeat", "delivery_limit", "max_body", "window", "window_bytes", "priorities"})
+_INTEGER_OPTIONS: Final = frozenset({"heartbeat", "delivery_limit", "max_body", "window", "window_bytes", "priorities"})
 
 
-def _choice_mistakes(s: Settings) -> Iterable[str]:
+def _choice_mistakes(settings: Settings) -> Iterable[str]:
     for name, choices in (("auth", Auth), ("transport", TransportOption), ("declare", Declare)):
-        if (given := getattr(s, name)) not in get_args(choices):
-            yield f"{name}={given!r}: one of {', '.join(get_args(choices))} is needed"
+        if (value := getattr(settings, name)) not in get_args(choices):
+            yield f"{name}={value!r}: one of {', '.join(get_args(choices))} is needed"
 
 
-def _mistakes_together(s: Settings) -> Iterable[str]:
-    yield from tls_mistakes(s, _SECURE)
-    if s.auth == "external" and s.cert is None:
+def _combination_mistakes(settings: Settings) -> Iterable[str]:
+    """Yield the mistakes of options that contradict each other, and of names that are too long for AMQP."""
+    yield from tls_mistakes(settings, _TLS_SCHEME)
+    if settings.auth == "external" and settings.cert is None:
         yield "auth='external' without cert= and key=: it is our certificate that says who we are"
     for name in ("username", "vhost", "name"):
-        if len(getattr(s, name).encode(errors="replace")) > 255:
+        if len(getattr(settings, name).encode(errors="replace")) > 255:
             yield f"{name}: AMQP has at most 255 bytes for it"
 
 
-_READER: Final = UrlReader(
+_URL_READER: Final = UrlReader(
     Settings,
     ports={"amqp": 5672, "amqps": 5671},
     secure="amqps",
@@ -104,9 +107,9 @@ _READER: Final = UrlReader(
 )
 
 
-def parsed(url: str, **options: Any) -> Settings:
+def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
-    values = _READER.read(url, options)
+    values = _URL_READER.read(url, options)
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
     secret = Secret(values.get("password"), values.get("password_file"))
     if secret.changes:

@@ -1,6 +1,7 @@
 """Keeps requests within the 3,999 arguments that ElastiCache Serverless allows.
 
-A plain command is sent in parts. A script must stay atomic, so its arguments are folded into a few long ones.
+A plain command is sent in parts. A script must stay atomic, so its arguments are *folded*: joined into a few long ones,
+which the script takes apart again.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from typing import Final, TypeVar
 from .wire import Argument
 
 T = TypeVar("T")
-MOST_ARGUMENTS: Final = 3960  # leaves room for the words of a command, and for the keys that every script has
-_PIECE: Final = 512 * 1024  # bytes; below the lowest proto-max-bulk-len
+MAX_ARGUMENTS: Final = 3960  # leaves room for the words of a command, and for the keys that every script has
+_PIECE_BYTES: Final = 512 * 1024  # below the lowest proto-max-bulk-len
 
 UNFOLD_LUA: Final = """
 local ARGV, folded, offset = {}, table.concat(ARGV), 1
@@ -20,16 +21,16 @@ while offset <= #folded do ARGV[#ARGV + 1], offset = struct.unpack('>I4c0', fold
 """
 
 
-def folded(arguments: Iterable[Argument]) -> list[bytes]:
-    """Return the arguments as `UNFOLD_LUA` reads them: each behind its length, and the whole cut into pieces."""
-    whole = bytearray()
+def fold_arguments(arguments: Iterable[Argument]) -> list[bytes]:
+    """Return the arguments as `UNFOLD_LUA` reads them: each after its length, and the whole cut into pieces."""
+    joined = bytearray()
     for argument in arguments:
         value = str(argument).encode() if isinstance(argument, (str, int)) else argument
-        whole += len(value).to_bytes(4, "big")
-        whole += value
-    return [bytes(piece) for piece in parts(whole, _PIECE)]
+        joined += len(value).to_bytes(4, "big")
+        joined += value
+    return [bytes(piece) for piece in split_into_parts(joined, _PIECE_BYTES)]
 
 
-def parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def split_into_parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
     """Divide items into parts of at most `size`."""
     return [items[first : first + size] for first in range(0, len(items), size)]

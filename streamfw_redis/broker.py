@@ -14,7 +14,7 @@ from streamfw.util.addresses import address
 from .connection import RedisConnection, subscription_mistakes
 from .consume.channel import Channel
 from .exemptions import differences, exemptions
-from .settings import Settings, parsed, url_warnings
+from .settings import Settings, parse_settings, url_warnings
 
 
 class RedisBroker(Broker):
@@ -99,12 +99,14 @@ class RedisBroker(Broker):
         trim: bool | None = None,
         max_body: int | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
+        options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        s = parsed(url, given)
-        self._settings = s
+        settings = parse_settings(url, options)
+        self._settings = settings
         self._warnings = url_warnings(url)
-        self.capabilities = msgspec.structs.replace(RedisBroker.capabilities, delay=s.poll, max_body=s.max_body)
+        self.capabilities = msgspec.structs.replace(
+            RedisBroker.capabilities, delay=settings.poll, max_body=settings.max_body
+        )
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         """See `Broker.capabilities_of`. A channel stores nothing."""
@@ -126,8 +128,10 @@ class RedisBroker(Broker):
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
         """See `Broker.mistakes_of_all`."""
-        channels = {one.name for one in subscriptions if isinstance(one.source, Channel)}
-        streams = {one.name for one in subscriptions if one.source is None} | {one.dead_letter for one in subscriptions}
+        channels = {subscription.name for subscription in subscriptions if isinstance(subscription.source, Channel)}
+        streams = {subscription.name for subscription in subscriptions if subscription.source is None} | {
+            subscription.dead_letter for subscription in subscriptions
+        }
         return [f"{name!r} is both a Channel and a stream: choose two names" for name in sorted(channels & streams)]
 
     def describe(self) -> str:
@@ -139,11 +143,15 @@ class RedisBroker(Broker):
 
     def address(self) -> str:
         """See `Broker.address`."""
-        s = self._settings
-        hosts = [(host if port else quote(host, safe=""), port) for host, port in s.hosts]
-        if s.hash_tag is not None:
-            return address("redis+cluster", hosts, quote(s.hash_tag, safe=""))
-        return address("redis", hosts, f"{quote(s.master_name, safe='')}/{s.db}" if s.master_name else str(s.db))
+        settings = self._settings
+        hosts = [(host if port else quote(host, safe=""), port) for host, port in settings.hosts]
+        if settings.hash_tag is not None:
+            return address("redis+cluster", hosts, quote(settings.hash_tag, safe=""))
+        return address(
+            "redis",
+            hosts,
+            f"{quote(settings.master_name, safe='')}/{settings.db}" if settings.master_name else str(settings.db),
+        )
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""

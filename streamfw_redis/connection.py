@@ -27,21 +27,21 @@ from .admin.discard_watch import watch_discards
 from .admin.discarding import GroupRemoval
 from .admin.outside import OutsideStreams
 from .admin.server import data_warnings, require_usable
-from .client import Client, Script
+from .client import RedisClient, Script
 from .consume.channel import Channel, ChannelSource
 from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
 from .consume.source import StreamSource
-from .consume.standby import Standby
-from .consume.watcher import Watcher
-from .layout import UNTRIMMED, name_mistake, raw, script_keys
-from .publish.publisher import Publisher
+from .consume.standby import StandbySources
+from .consume.watcher import StreamWatcher
+from .layout import UNTRIMMED_PREFIX, name_mistake, script_keys, to_bytes
+from .publish.publisher import StreamPublisher
 from .settings import Settings
 
-_WRITABLE = Script("return 1", flags="")
+_WRITE_PROBE = Script("return 1", flags="")  # without flags, a server that takes no writes refuses it
 
 
 def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
-    """See `Broker.mistakes`."""
+    """Yield what is wrong with the source, the names and the group of a subscription; see `Broker.mistakes`."""
     source = subscription.source
     if source is not None and not isinstance(source, Channel):
         yield f"{type(source).__name__} is not a source of RedisBroker"
@@ -51,18 +51,19 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
 
 
 class RedisConnection(Administration, Retrying, Discarding, Connection):
-    """See `Connection`. `warnings`: about the URL."""
+    """The `Connection` of Redis. `warnings` are about the URL, and `expect` returns them."""
 
     def __init__(self, settings: Settings, warnings: Sequence[str] = ()) -> None:
         self._warnings = warnings
         self._settings = settings
-        self._client = Client(settings, supervisor_of(self))
-        self._looks = supervisor_of(self).child()
-        self._publisher = Publisher(self._client, settings.max_body)
-        self._watcher = Watcher(self._client, self._looks)
-        self._standby = Standby(self._client, self._looks)
-        self._outside = OutsideStreams(self._client, self._looks) if self._client.cluster else None
-        self._sources: list[StreamSource | ChannelSource] = []
+        self._client = RedisClient(settings, supervisor_of(self))
+        self._background_tasks = supervisor_of(self).child()
+        self._publisher = StreamPublisher(self._client, settings.max_body)
+        self._watcher = StreamWatcher(self._client, self._background_tasks)  # wakes idle sources when entries arrive
+        # Wakes the sources that leave new entries to other processes.
+        self._standby = StandbySources(self._client, self._background_tasks)
+        self._outside_streams = OutsideStreams(self._client, self._background_tasks) if self._client.cluster else None
+        self._sources: list[StreamSource | ChannelSource] = []  # the open ones
         self.closed = False
 
     async def begin(self) -> None:
@@ -74,7 +75,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         self.closed = True
         await asyncio.gather(*[source.close() for source in self._sources])
         try:
-            await self._looks.close()
+            await self._background_tasks.close()
             await self._watcher.close()
         finally:
             await self._client.close()
@@ -83,18 +84,21 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         """Create the groups of a new name together, so that each gets the earlier messages. Warn of settings that lose
         messages, unless the app only listens to channels."""
         await self._create_first_groups(subscriptions)
-        if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
+        if subscriptions and all(isinstance(subscription.source, Channel) for subscription in subscriptions):
             return self._warnings
         return [*self._warnings, *await data_warnings(self._client)]
 
     async def _create_first_groups(self, subscriptions: Sequence[Subscription]) -> None:
+        """Create together the groups of each stream that has several subscriptions, unless it has groups already."""
         groups: dict[str, set[bytes]] = {}
-        for one in subscriptions:
-            if one.source is None and not one.elsewhere:
-                groups.setdefault(one.name, set()).add(raw(one.group))
-        for name, some in groups.items():
-            if len(some) > 1:
-                await self._client.run(FIRST_GROUPS, (raw(name), UNTRIMMED + raw(name)), 0, *some)
+        for subscription in subscriptions:
+            if subscription.source is None and not subscription.elsewhere:
+                groups.setdefault(subscription.name, set()).add(to_bytes(subscription.group))
+        for name, group_names in groups.items():
+            if len(group_names) > 1:
+                await self._client.run(
+                    FIRST_GROUPS, (to_bytes(name), UNTRIMMED_PREFIX + to_bytes(name)), 0, *group_names
+                )
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
         """See `Connection.create_group`."""
@@ -105,8 +109,8 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
             return "a channel stores nothing"
         name = subscription.name
         group = subscription.group
-        await self._create_first_groups([one for one in among if one.name == name])
-        if await self._client.run(CREATE_GROUP, script_keys(name, group), raw(group), ""):
+        await self._create_first_groups([other for other in among if other.name == name])
+        if await self._client.run(CREATE_GROUP, script_keys(name, group), to_bytes(group), ""):
             raise BrokerRefused(
                 f"{name!r} is a channel at {self._client.server}, so it has no groups: subscribe to Channel({name!r}), "
                 "or remove the channel with `streamfw forget`"
@@ -120,17 +124,17 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
             raise BrokerRefused(mistake)
         source: StreamSource | ChannelSource
         if isinstance(subscription.source, Channel):
-            source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget)
+            source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget_source)
         else:
             source = StreamSource(self, self._client, self._watcher, self._standby, subscription, self._settings)
         self._sources.append(source)
         try:
-            await source.begin()
+            await source.start()
         except BaseException:
             await to_its_end(source.close())
             raise
-        if self._outside is not None and isinstance(source, StreamSource):
-            self._outside.look_for([subscription.name])
+        if self._outside_streams is not None and isinstance(source, StreamSource):
+            self._outside_streams.check_names([subscription.name])
         if isinstance(source, StreamSource) and subscription.ordered_by is not None:
             watch_discards(self._client, source)
         return source
@@ -140,11 +144,11 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         subscription.source = Channel(subscription.name)
         return await self.open(subscription)
 
-    def forget(self, source: object) -> None:
-        """Note that a source was closed."""
-        self._sources = [one for one in self._sources if one is not source]
+    def forget_source(self, source: object) -> None:
+        """Record that a source was closed."""
+        self._sources = [other for other in self._sources if other is not source]
 
-    def available(self, queue: str) -> None:
+    def notify_available(self, queue: str) -> None:
         """Wake the sources of a name in this process."""
         for source in self._sources:
             if isinstance(source, StreamSource) and source.name == queue:
@@ -153,20 +157,21 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is as durable as the server's ``appendfsync`` makes it."""
         self._client.check_open()
-        answers = await self._publisher.publish(messages)
-        if self._outside is not None:
-            self._outside.look_for({message.name for message in messages})
-        if any(answers) and any(source.subscription.pump.in_handler() for source in self._sources):
-            answers = await self._publisher.beyond_maxmemory(messages, answers)
+        results = await self._publisher.publish(messages)
+        if self._outside_streams is not None:
+            self._outside_streams.check_names({message.name for message in messages})
+        # A handler may publish at maxmemory, so that its queue can drain.
+        if any(results) and any(source.subscription.pump.in_handler() for source in self._sources):
+            results = await self._publisher.retry_beyond_maxmemory(messages, results)
         for name in {message.name for message in messages if message.delay}:
-            self.available(name)  # they learn when it is due
-        return answers
+            self.notify_available(name)  # they learn when it is due
+        return results
 
     async def check(self) -> Health:
         """See `Connection.check`. A server that takes no writes is unhealthy."""
         self._client.check_open()
         try:
-            await self._client.run(_WRITABLE, ())
+            await self._client.run(_WRITE_PROBE, ())
         except BrokerError as error:
             return Health(False, str(error))
         return Health(True)
@@ -197,7 +202,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
 
     def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
         """See `Discarding.removal_refusal`."""
-        if isinstance(subscription.source, Channel) or subscription.group == queues.CHANNEL:
+        if isinstance(subscription.source, Channel) or subscription.group == queues.CHANNEL_GROUP:
             return f"Redis cannot {removal.step} on the channel {subscription.name!r}: it stores nothing"
         return name_mistake(subscription.name)
 
@@ -205,7 +210,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         """See `Discarding.remove`."""
         self._client.check_open()
         async for portion in GroupRemoval(self._client, subscription, removal, self._settings.trim).portions():
-            self.available(subscription.name)
+            self.notify_available(subscription.name)
             yield portion
 
     async def dead_letters(self, name: str) -> DeadLetters:

@@ -11,13 +11,14 @@ import hiredis
 from streamfw.brokerkit.secrets import certificate_alert
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-TOO_OLD: Final = (
+UPGRADE_ADVICE: Final = (
     "Redis 7.0 or later is needed. Upgrade the server, or replace Azure Cache for Redis by Azure Managed Redis with "
     "the clustering policy NoCluster"
 )
-IN_CLUSTER: Final = "write redis+cluster:// in the URL, or rediss+cluster:// for TLS, and no number of a database"
-OTHER_HOST: Final = (62, 64)  # OpenSSL's codes for a certificate with another name, and with another IP address
-_BEHIND_PROXY: Final = (
+CLUSTER_ADVICE: Final = "write redis+cluster:// in the URL, or rediss+cluster:// for TLS, and no number of a database"
+# OpenSSL's codes for a certificate with another name, and with another IP address.
+HOST_MISMATCH_CODES: Final = (62, 64)
+_PROXY_ADVICE: Final = (
     "shards behind a proxy are not supported. Use a server without shards, or a Redis Cluster with redis+cluster://; "
     "on Azure Managed Redis, choose the clustering policy NoCluster"
 )
@@ -59,7 +60,8 @@ class Oversized(BrokerRefused):
         self.size = size
 
 
-_FOR_NOW: Final = {
+# By the first word of the server's error.
+_TEMPORARY_REASONS: Final = {
     "OOM": "it has reached maxmemory; raise that, or let the consumers catch up",
     "MISCONF": "it cannot write to its disk",
     "NOREPLICAS": "it has fewer replicas than min-replicas-to-write",
@@ -68,30 +70,31 @@ _FOR_NOW: Final = {
     "LOADING": "it is loading its data",
     "BUSY": "a script of another client is running",
 }
-_NO_RIGHT: Final = "^NOPERM|user executing the script|ACL failure"
-_PERMANENT: Final = {
-    _NO_RIGHT: "; docs/brokers/redis.md lists the permissions that streamfw needs",
+_NO_RIGHT_PATTERN: Final = "^NOPERM|user executing the script|ACL failure"
+# By a pattern for the server's error.
+_PERMANENT_ADVICE: Final = {
+    _NO_RIGHT_PATTERN: "; docs/brokers/redis.md lists the permissions that streamfw needs",
     "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
     "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
-    "^(ERR )?CROSSSLOT": f"; {_BEHIND_PROXY}",
-    "^(ERR )?MOVED": f"; {IN_CLUSTER}",
+    "^(ERR )?CROSSSLOT": f"; {_PROXY_ADVICE}",
+    "^(ERR )?MOVED": f"; {CLUSTER_ADVICE}",
     "^ERR user_script:|exhausted the last possible ID|max request size exceeded": "",
 }
 
 
-def answered(error: object, server: str) -> BrokerError:
-    """Return the error for a refusal by the server."""
+def translate_error(error: object, server: str) -> BrokerError:
+    """Return our error for an error reply of the server."""
     text = re.split(r" script: \w{40}|, with args", str(error))[0]
     code = text.partition(" ")[0]
-    if code in _FOR_NOW:
-        kind = Full if code == "OOM" else NotWriting
-        return kind(f"{server} takes no writes now ({code}): {_FOR_NOW[code]}")
+    if code in _TEMPORARY_REASONS:
+        error_type = Full if code == "OOM" else NotWriting
+        return error_type(f"{server} takes no writes now ({code}): {_TEMPORARY_REASONS[code]}")
     if code in ("NOGROUP", "UNBLOCKED"):
         return BrokerUnavailable(f"{server} has lost a stream or its group, which is created again: {text}")
-    for pattern, advice in _PERMANENT.items():
+    for pattern, advice in _PERMANENT_ADVICE.items():
         if re.search(pattern, text):
             refused = (Forbidden if code == "NOPERM" else BrokerRefused)(f"{server} refuses: {text}{advice}")
-            refused.of_rights = pattern == _NO_RIGHT
+            refused.of_rights = pattern == _NO_RIGHT_PATTERN
             return refused
     if re.search("upstream|timed? ?out|Protocol error", text):  # a proxy may have passed the command on
         return Cut(f"the connection to {server} broke: {text}")
@@ -107,18 +110,22 @@ def login_failure(error: BaseException, server: str, password: str, prefix: str)
         return BrokerRefused(f"{server}: {alert}; set cert= and key=")
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = "set ca=, or ssl_cert_reqs=none to trust any server"
-        if error.verify_code in OTHER_HOST:
+        if error.verify_code in HOST_MISMATCH_CODES:
             advice = "use a name that it has, or set ssl_check_hostname=false"
         return BrokerRefused(f"{server}: its certificate is not trusted: {error.verify_message}; {advice}")
-    if not isinstance(error, hiredis.ReplyError) or text.partition(" ")[0] in _FOR_NOW or "max number of" in text:
+    if (
+        not isinstance(error, hiredis.ReplyError)
+        or text.partition(" ")[0] in _TEMPORARY_REASONS
+        or "max number of" in text
+    ):
         return BrokerUnavailable(f"{server} cannot be reached: {text}")
     if re.match("WRONGPASS|NOAUTH|ERR AUTH|ERR invalid (user|pass)", str(error)):
         text = "it needs a password" if text.startswith("NOAUTH") else text
         return BrokerRefused(f"{server} refuses the login; check {prefix}username and {prefix}password: {text}")
-    if "cluster mode" in text:  # the answer to SELECT
-        return BrokerRefused(f"{server} runs in cluster mode; {IN_CLUSTER}")
+    if "cluster mode" in text:  # the reply to SELECT
+        return BrokerRefused(f"{server} runs in cluster mode; {CLUSTER_ADVICE}")
     if re.match("ERR unknown command .HELLO", text, re.IGNORECASE):  # it is new in Redis 6
-        text = f"{text}; {TOO_OLD}"
-    if "DB index" in text:  # also the answer of a node of Valkey 9, whose clusters can have several databases
-        return BrokerRefused(f"{server} refuses the connection: {text}; lower db, or for a cluster {IN_CLUSTER}")
+        text = f"{text}; {UPGRADE_ADVICE}"
+    if "DB index" in text:  # also the reply of a node of Valkey 9, whose clusters can have several databases
+        return BrokerRefused(f"{server} refuses the connection: {text}; lower db, or for a cluster {CLUSTER_ADVICE}")
     return UnknownRefusal(f"{server} refuses the connection: {text}")

@@ -7,27 +7,27 @@ from typing import Final
 
 from streamfw.broker import Exemption, Subscription
 
-_ONE_SEQUENCE: Final = Exemption(
+_SINGLE_SEQUENCE: Final = Exemption(
     ("any backlog",),
     "the server delivers in one sequence, so other keys stop once held= messages wait; then health fails and names the "
     "waiting key",
 )
-_ONE_READER: Final = Exemption(
+_SINGLE_READER: Final = Exemption(
     ("processes share", "free process"),
     "one process reads at a time and the others stand by, because the server cannot divide the keys",
 )
 
 
 def exemptions(subscription: Subscription) -> Iterator[Exemption]:
-    """Yield the exceptions of a subscription. Those of a channel follow from its capabilities."""
+    """Yield the exemptions of a subscription. Those of a channel follow from its capabilities."""
     if subscription.ordered_by == "key":
-        yield _ONE_SEQUENCE
+        yield _SINGLE_SEQUENCE
     if subscription.ordered_by is not None:
-        yield _ONE_READER
+        yield _SINGLE_READER
 
 
 def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+    """Yield the ways in which Redis differs from the usual broker: each a subject and a phrase."""
     yield (
         "accepted messages",
         "can be lost in a failover, and in a crash without appendonly and appendfsync always; Tracked prevents both",

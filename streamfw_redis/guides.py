@@ -1,7 +1,7 @@
-"""Finds the primary by asking other servers, the guides: sentinels, or the nodes of a cluster.
+"""Finds the primary by querying other servers: sentinels, or the nodes of a cluster. Both are called nodes here.
 
-Each new connection asks for the primary's address. That is not enough, because a former primary that is frozen or cut
-off closes no connection. So a task keeps asking.
+Each new connection queries the primary's address. That is not enough, because a former primary that is frozen or cut
+off closes no connection. So a task keeps polling.
 """
 
 from __future__ import annotations
@@ -14,94 +14,95 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-from .login import Place, log_in
+from .login import Address, log_in
 from .settings import Settings
 from .wire import Socket
 
 _log = logging.getLogger("streamfw.redis")
 
 
-class Guides(ABC):
-    """The guides to one primary. A guide that fails is asked last from then on.
+class PrimaryDiscovery(ABC):
+    """Finds and follows one primary. A node that fails is queried last from then on.
 
-    `every`: seconds between two questions. `unanswered`: begins the error if no guide names the primary.
+    `poll_seconds`: seconds between two polls. `failure_text`: the beginning of the error if no node names the primary.
     """
 
-    def __init__(self, settings: Settings, every: float, unanswered: str, owner: Supervisor) -> None:
+    def __init__(self, settings: Settings, poll_seconds: float, failure_text: str, owner: Supervisor) -> None:
         self._settings = settings
-        self._places = list(settings.hosts)
-        self._every = every
-        self._unanswered = unanswered
-        self._sockets: dict[Place, Socket] = {}
-        self._turn = asyncio.Lock()
-        self._asked = 0
-        self._outage: BrokerError | None = None
-        self._primary: Place | None = None
+        self._query_order = list(settings.hosts)
+        self._poll_seconds = poll_seconds
+        self._failure_text = failure_text
+        self._sockets: dict[Address, Socket] = {}  # at most one, to the node that was queried last
+        self._query_lock = asyncio.Lock()
+        self._failed_rounds = 0  # how often all nodes have failed
+        self._outage: BrokerError | None = None  # the error of the last round, if it has failed
+        self._primary: Address | None = None  # as the last successful round has found it
         self._tasks = owner.child()
         self._trouble = Trouble(_log, "watching for a failover")
 
     @abstractmethod
-    async def _ask_one(self, guide: Place) -> Place:
-        """Return the primary that a guide names, and act on a change. Raises `BrokerError`."""
+    async def _query_node(self, node: Address) -> Address:
+        """Return the primary that a node names, and act on a change. Raises `BrokerError`."""
 
     @abstractmethod
-    async def _log_in(self, place: Place) -> Socket:
-        """Return a new connection to the primary at this place. Raises `BrokerError`."""
+    async def _log_in(self, address: Address) -> Socket:
+        """Return a new connection to the primary at this address. Raises `BrokerError`."""
 
     async def connect(self) -> Socket:
         """Return a new connection to the primary. Raises `BrokerError`."""
-        failures: dict[Place, BrokerError] = {}
+        failures: dict[Address, BrokerError] = {}
         for _ in self._settings.hosts:
-            guide, place = await self._ask()
-            self._tasks.repeat("watching for a failover", self._follow, retry=1.0, trouble=self._trouble)
-            if place not in failures:
+            node, address = await self._find_primary()
+            self._tasks.repeat("watching for a failover", self._poll, retry=1.0, trouble=self._trouble)
+            if address not in failures:
                 try:
-                    return await self._log_in(place)
+                    return await self._log_in(address)
                 except BrokerUnavailable as error:
-                    failures[place] = error
-            if self._primary == place:
-                self._ask_last(guide)  # it may have missed a failover
-        raise failures[place]
+                    failures[address] = error
+            if self._primary == address:
+                self._move_to_back(node)  # it may have missed a failover
+        raise failures[address]
 
-    async def _follow(self) -> None:
-        await asyncio.sleep(self._every)
-        await self._ask()
+    async def _poll(self) -> None:
+        await asyncio.sleep(self._poll_seconds)
+        await self._find_primary()
 
-    async def _ask(self) -> tuple[Place, Place]:
-        """Return the first guide that knows the primary, and the primary. Raises `BrokerError`."""
-        asked = self._asked
-        async with self._turn:
-            if self._outage is not None and self._asked != asked:  # callers share a failure, which may take long
+    async def _find_primary(self) -> tuple[Address, Address]:
+        """Return the first node that knows the primary, and the primary. Raises `BrokerError`."""
+        failed_before = self._failed_rounds
+        async with self._query_lock:
+            # Callers share a failure, which may take long.
+            if self._outage is not None and self._failed_rounds != failed_before:
                 raise self._outage
             self._outage = None
             failures = []
-            for guide in tuple(self._places):
+            for node in tuple(self._query_order):
                 try:
-                    self._primary = await self._ask_one(guide)
-                    return guide, self._primary
+                    self._primary = await self._query_node(node)
+                    return node, self._primary
                 except BrokerError as error:
                     failures.append(error)
-                    self._ask_last(guide)
-            kind = BrokerUnavailable if all(one.transient for one in failures) else BrokerRefused
-            self._outage = kind(f"{self._unanswered}: {'; '.join(dict.fromkeys(map(str, failures)))}")
-            self._asked += 1
+                    self._move_to_back(node)
+            error_type = BrokerUnavailable if all(failure.transient for failure in failures) else BrokerRefused
+            self._outage = error_type(f"{self._failure_text}: {'; '.join(dict.fromkeys(map(str, failures)))}")
+            self._failed_rounds += 1
             raise self._outage
 
-    async def _socket_to(self, guide: Place, timeout: float, *, sentinel: bool = False) -> Socket:
-        """Return the connection to a guide, and close the one to any other. Raises `BrokerError`."""
-        for other in self._sockets.keys() - {guide}:
+    async def _socket_to(self, node: Address, timeout: float, *, sentinel: bool = False) -> Socket:
+        """Return the connection to a node, and close the one to any other. Raises `BrokerError`."""
+        for other in self._sockets.keys() - {node}:
             self._sockets.pop(other).drop()
-        socket = self._sockets.get(guide)
+        socket = self._sockets.get(node)
         if socket is None or socket.broken is not None:
-            socket = await log_in(self._settings, guide, timeout, self._tasks, sentinel=sentinel)
-            self._sockets[guide] = socket
+            socket = await log_in(self._settings, node, timeout, self._tasks, sentinel=sentinel)
+            self._sockets[node] = socket
         return socket
 
-    def _ask_last(self, guide: Place) -> None:
-        self._places.sort(key=lambda place: place == guide)
+    def _move_to_back(self, node: Address) -> None:
+        self._query_order.sort(key=lambda address: address == node)
 
     async def close(self) -> None:
-        """Stop asking."""
+        """Stop polling, and close the connection to the node."""
         await self._tasks.close()
         for socket in self._sockets.values():
             socket.drop()

@@ -7,7 +7,7 @@
     streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired; by "e" and its id, the
                                 error of a pending retry
     streamfw:due:N:..           sorted set: the due times of pending retries, by id and by "k" and the key they hold
-    streamfw:returned:N:..      stream, expires: gets an entry when entries are given back, which wakes idle sources
+    streamfw:returned:N:..      stream, expires: gets an entry when entries are released, which wakes idle sources
     streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
     streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
     streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB
@@ -16,7 +16,9 @@
 
 An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the four below. Other clients may write any.
 
-In a cluster, `Client.key` gives these keys a prefix; see `slots`.
+In a cluster, `RedisClient.key` gives these keys a prefix; see `slots`. Every script begins with `PRELUDE_LUA`. That
+sets ``now`` to the server's time in milliseconds, and defines ``groups_of``, ``group_of``, ``failed`` and ``add``,
+which appends an entry at once or after a delay.
 """
 
 from __future__ import annotations
@@ -30,20 +32,21 @@ import msgspec
 
 from streamfw.message import LAST_ERROR, NO_HEADERS, Headers, Message
 
-HEADERS: Final = b"streamfw-headers"  # pairs in MessagePack
-ATTEMPTS: Final = b"streamfw-attempts"  # of the entries that this one is a copy of
-TIME: Final = b"streamfw-time"  # of the publish, in milliseconds, if the entry was added later
-ERROR: Final = LAST_ERROR.encode()  # of a retry
-ENVELOPE: Final = b"\xffstreamfw\x01"  # begins a message on a channel; three lengths, id, key, headers and body follow
-_LENGTHS: Final = struct.Struct(">III")
-_PAIRS: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
+HEADERS_FIELD: Final = b"streamfw-headers"  # pairs in MessagePack
+ATTEMPTS_FIELD: Final = b"streamfw-attempts"  # of the entries that this one is a copy of
+TIME_FIELD: Final = b"streamfw-time"  # of the publish, in milliseconds, if the entry was added later
+ERROR_FIELD: Final = LAST_ERROR.encode()  # of a retry
+# Begins a message on a channel; three lengths, id, key, headers and body follow.
+ENVELOPE_MAGIC: Final = b"\xffstreamfw\x01"
+_ENVELOPE_LENGTHS: Final = struct.Struct(">III")
+_HEADERS_DECODER: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
 
 SHARED_KEYS: Final = (b"streamfw:names", b"streamfw:channels", b"streamfw:large", b"streamfw:sequence")
 """The last keys of every script. In a cluster the prefix follows, as a key that never exists; see `cluster`."""
-LATER: Final = b"streamfw:later:"
-UNTRIMMED: Final = b"streamfw:untrimmed:"
+LATER_PREFIX: Final = b"streamfw:later:"
+UNTRIMMED_PREFIX: Final = b"streamfw:untrimmed:"
 
-LUA: Final = """
+PRELUDE_LUA: Final = """
 local call, pcall = redis.call, redis.pcall
 local PREFIX = KEYS[#KEYS] == 'streamfw:sequence' and '' or table.remove(KEYS)
 local function name_of(key) return key:sub(1, #PREFIX) == PREFIX and key:sub(#PREFIX + 1) or key end
@@ -77,13 +80,13 @@ end
 """
 
 
-def raw(value: str) -> bytes:
+def to_bytes(value: str) -> bytes:
     """Encode a name, id or key. Raises `UnicodeEncodeError` for surrogates that stand for no byte."""
     return value.encode("utf-8", "surrogateescape")
 
 
-def text(value: bytes) -> str:
-    """The inverse of `raw`."""
+def to_text(value: bytes) -> str:
+    """The inverse of `to_bytes`."""
     return value.decode("utf-8", "surrogateescape")
 
 
@@ -95,43 +98,50 @@ def name_mistake(name: str) -> str | None:
 
 
 def group_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the keys that only this group has, after that of the stream: its own stream, its members, its recoveries,
-    its due times and its returns."""
-    stream = raw(name)
-    place = b"%d:%b:%b" % (len(stream), stream, raw(group))
+    """Return the stream's key, followed by those of the group: its own stream, members, recoveries, due times and
+    returns.
+    """
+    stream = to_bytes(name)
+    suffix = b"%d:%b:%b" % (len(stream), stream, to_bytes(group))
     kinds = b"own", b"members", b"recovered", b"due", b"returned"
-    return stream, *[b"streamfw:%b:%b" % (kind, place) for kind in kinds]
+    return stream, *[b"streamfw:%b:%b" % (kind, suffix) for kind in kinds]
 
 
 def script_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the keys of a group's scripts."""
+    """Return the keys that a group's scripts take: `group_keys`, the delayed entries of both streams, and the mark that
+    stops trimming.
+    """
     keys = group_keys(name, group)
-    return *keys, LATER + keys[0], LATER + keys[1], UNTRIMMED + keys[0]
+    return *keys, LATER_PREFIX + keys[0], LATER_PREFIX + keys[1], UNTRIMMED_PREFIX + keys[0]
 
 
-def packed(headers: Headers) -> bytes:
-    """Return the value of `HEADERS`. Empty for none."""
-    return msgspec.msgpack.encode([(raw(name), value) for name, value in headers.pairs]) if headers.pairs else b""
+def pack_headers(headers: Headers) -> bytes:
+    """Return the value of `HEADERS_FIELD`. Empty for none."""
+    return msgspec.msgpack.encode([(to_bytes(name), value) for name, value in headers.pairs]) if headers.pairs else b""
 
 
-def unpacked(value: bytes) -> Headers:
-    """The inverse of `packed`. A foreign value is kept as a header."""
+def unpack_headers(value: bytes) -> Headers:
+    """The inverse of `pack_headers`. A foreign value is kept as a header."""
     try:
-        return Headers.of(tuple([(text(name), one) for name, one in _PAIRS.decode(value)])) if value else NO_HEADERS
+        return (
+            Headers.of(tuple([(to_text(name), header_value) for name, header_value in _HEADERS_DECODER.decode(value)]))
+            if value
+            else NO_HEADERS
+        )
     except msgspec.DecodeError:
-        return Headers.of(((text(HEADERS), value),))
+        return Headers.of(((to_text(HEADERS_FIELD), value),))
 
 
 def fields_of(message: Message, body: bytes, headers: Headers, attempts: int = 0) -> list[bytes]:
     """Return the fields of a copy of a message."""
-    fields = [b"body", body, b"id", raw(message.message_id)]
-    fields += (b"key", raw(message.key)) if message.key is not None else ()
-    fields += (HEADERS, packed(headers)) if headers.pairs else ()
-    return [*fields, ATTEMPTS, b"%d" % attempts, TIME, b"%d" % round(message.timestamp * 1000)]
+    fields = [b"body", body, b"id", to_bytes(message.message_id)]
+    fields += (b"key", to_bytes(message.key)) if message.key is not None else ()
+    fields += (HEADERS_FIELD, pack_headers(headers)) if headers.pairs else ()
+    return [*fields, ATTEMPTS_FIELD, b"%d" % attempts, TIME_FIELD, b"%d" % round(message.timestamp * 1000)]
 
 
-class Content(NamedTuple):
-    """What an entry holds."""
+class EntryContent(NamedTuple):
+    """The decoded fields of a stream's entry, or of a channel's message."""
 
     body: bytes
     message_id: str
@@ -142,45 +152,55 @@ class Content(NamedTuple):
     error: str = ""
 
 
-def content_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Content:
+def parse_entry(name: str, entry_id: bytes, fields: Sequence[bytes]) -> EntryContent:
     """Read any entry. Without a ``body``, its fields become a JSON object. With one, unknown fields become headers."""
     values = dict(zip(fields[::2], fields[1::2], strict=True))
-    added = entry_id.partition(b"-")[0]
+    added_ms = entry_id.partition(b"-")[0]
     if (body := values.pop(b"body", None)) is None:
-        body = json.dumps({text(field): text(value) for field, value in values.items()}).encode()
+        body = json.dumps({to_text(field): to_text(value) for field, value in values.items()}).encode()
         values = {}
     message_id = values.pop(b"id", None)
     key = values.pop(b"key", None)
-    attempts = _number(values.pop(ATTEMPTS, b""))
-    time = _number(values.pop(TIME, b"")) or int(added)
-    headers = unpacked(values.pop(HEADERS, b""))
-    error = text(values.pop(ERROR, b""))
+    attempts = _parse_number(values.pop(ATTEMPTS_FIELD, b""))
+    time_ms = _parse_number(values.pop(TIME_FIELD, b"")) or int(added_ms)
+    headers = unpack_headers(values.pop(HEADERS_FIELD, b""))
+    error = to_text(values.pop(ERROR_FIELD, b""))
     if values:
-        headers = Headers.of((*headers.pairs, *[(text(field), value) for field, value in values.items() if field]))
-    identity = f"{name}-{entry_id.decode()}" if message_id is None else text(message_id)
-    return Content(body, identity, None if key is None else text(key), headers, time / 1000, attempts, error)
+        headers = Headers.of((*headers.pairs, *[(to_text(field), value) for field, value in values.items() if field]))
+    final_id = f"{name}-{entry_id.decode()}" if message_id is None else to_text(message_id)
+    return EntryContent(body, final_id, None if key is None else to_text(key), headers, time_ms / 1000, attempts, error)
 
 
-def _number(value: bytes) -> int:
+def _parse_number(value: bytes) -> int:
+    """Return the number in a field, or 0 if another client has written something else there."""
     return int(value) if value.isdigit() and len(value) < 16 else 0
 
 
 def message_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Message:
     """Return an entry as a message."""
-    body, message_id, key, headers, time, attempts, _ = content_of(name, entry_id, fields)
+    body, message_id, key, headers, timestamp, attempts, _ = parse_entry(name, entry_id, fields)
     return Message(
-        name=name, body=body, message_id=message_id, key=key, attempt=attempts + 1, timestamp=time, raw_headers=headers
+        name=name,
+        body=body,
+        message_id=message_id,
+        key=key,
+        attempt=attempts + 1,
+        timestamp=timestamp,
+        raw_headers=headers,
     )
 
 
-def opened(payload: bytes) -> Content:
+def parse_channel_message(payload: bytes) -> EntryContent:
     """Read a message of a channel. One from another client is only a body, and has no id."""
-    start = len(ENVELOPE) + _LENGTHS.size
-    if not payload.startswith(ENVELOPE) or len(payload) < start:
-        return Content(payload, "", None, NO_HEADERS, 0.0)
+    start = len(ENVELOPE_MAGIC) + _ENVELOPE_LENGTHS.size
+    if not payload.startswith(ENVELOPE_MAGIC) or len(payload) < start:
+        return EntryContent(payload, "", None, NO_HEADERS, 0.0)
     parts = []
-    for length in _LENGTHS.unpack_from(payload, len(ENVELOPE)):
+    for length in _ENVELOPE_LENGTHS.unpack_from(payload, len(ENVELOPE_MAGIC)):
         parts.append(payload[start : start + length])
         start += length
     message_id, key, headers = parts
-    return Content(payload[start:], text(message_id), text(key[1:]) if key else None, unpacked(headers), 0.0)
+    # The first byte only tells an empty key from none.
+    return EntryContent(
+        payload[start:], to_text(message_id), to_text(key[1:]) if key else None, unpack_headers(headers), 0.0
+    )

@@ -11,117 +11,128 @@ from typing import TypeAlias
 import hiredis
 
 from streamfw.brokerkit.keepalive import keep_alive
-from streamfw.brokerkit.refreshing import keep_fresh
+from streamfw.brokerkit.refreshing import start_secret_refresh
 from streamfw.brokerkit.secrets import current_tls
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 
-from .errors import OTHER_HOST, login_failure
+from .errors import HOST_MISMATCH_CODES, login_failure
 from .settings import Settings
-from .wire import Socket, pack
+from .wire import Socket, pack_command
 
-Place: TypeAlias = tuple[str, int]
+Address: TypeAlias = tuple[str, int]
 """A host and its port, or the path of a Unix socket and 0."""
 
 
-def shown(place: Place) -> str:
-    """Return a place as errors name it."""
-    return f"{place[0]}:{place[1]}" if place[1] else place[0]
+def format_address(address: Address) -> str:
+    """Return an address as errors name it."""
+    return f"{address[0]}:{address[1]}" if address[1] else address[0]
 
 
 async def log_in(
-    s: Settings,
-    place: Place,
+    settings: Settings,
+    address: Address,
     timeout: float,
     owner: Supervisor,
-    opened: Callable[[Socket], object] = lambda _: None,
+    on_open: Callable[[Socket], object] = lambda _: None,
     *,
     sentinel: bool = False,
 ) -> Socket:
-    """Return a new connection, with the current password and certificates. `opened` gets it before the login. A task
+    """Return a new connection, with the current password and certificates. `on_open` gets it before the login. A task
     of `owner` sends it each new password. Raises `BrokerError`."""
-    login = _Login(s, place, sentinel)
-    password = await login.secret.read(s.connect_timeout) if login.secret else ""
+    login = _Login(settings, address, sentinel)
+    password = await login.secret.read(settings.connect_timeout) if login.secret else ""
     tls = None
-    if s.sentinel_tls if sentinel else s.tls:
-        tls = current_tls(s.ca, s.cert, s.key, verify=s.ssl_cert_reqs != "none", check_hostname=s.ssl_check_hostname)
+    if settings.sentinel_tls if sentinel else settings.tls:
+        tls = current_tls(
+            settings.ca,
+            settings.cert,
+            settings.key,
+            verify=settings.ssl_cert_reqs != "none",
+            check_hostname=settings.ssl_check_hostname,
+        )
     loop = asyncio.get_running_loop()
     socket = None
     failure: BrokerError
     try:
         async with asyncio.timeout(timeout):
-            if place[1]:
-                transport, socket = await _connect(place, tls, _certified_names(s, place))
-                if s.socket_keepalive:
+            if address[1]:
+                transport, socket = await _connect(address, tls, _certified_names(settings, address))
+                if settings.socket_keepalive:
                     keep_alive(transport)
             else:
-                _, socket = await loop.create_unix_connection(Socket, place[0])
-            opened(socket)
+                _, socket = await loop.create_unix_connection(Socket, address[0])
+            on_open(socket)
             if password or login.username:  # a user may have no password
-                await socket.ask(login.auth(password), timeout)
-            if s.db and not sentinel:
-                await socket.ask(pack(("SELECT", s.db)), timeout)
+                await socket.execute(login.auth_command(password), timeout)
+            if settings.db and not sentinel:
+                await socket.execute(pack_command(("SELECT", settings.db)), timeout)
             # Every user may send HELLO. PING would fail while the server cannot write to its disk.
-            hello = await socket.ask(pack(("HELLO", 2)), timeout)
-        socket.facts = dict(zip(hello[::2], hello[1::2], strict=True))
+            hello = await socket.execute(pack_command(("HELLO", 2)), timeout)
+        socket.hello = dict(zip(hello[::2], hello[1::2], strict=True))
         login.keep_renewing(socket, password, owner)
         return socket
     except (hiredis.ReplyError, OSError, UnicodeError) as error:
-        failure = login.failure(error, password)
+        failure = login.translate_error(error, password)
     finally:
-        if socket is not None and not socket.facts:
+        if socket is not None and not socket.hello:
             socket.drop()
     raise failure  # without a context, which may quote the password
 
 
-def _certified_names(s: Settings, place: Place) -> list[str]:
+def _certified_names(settings: Settings, address: Address) -> list[str]:
     """Return the names of which a server's certificate needs one. A cluster or a sentinel may announce an IP address
     for a server whose certificate has only the name in the URL."""
-    if place in s.hosts:
-        return [place[0]]
-    return list(dict.fromkeys(host for host, _ in (place, *s.hosts)))
+    if address in settings.hosts:
+        return [address[0]]
+    return list(dict.fromkeys(host for host, _ in (address, *settings.hosts)))
 
 
-async def _connect(place: Place, tls: ssl.SSLContext | None, names: list[str]) -> tuple[asyncio.Transport, Socket]:
-    """Open a TCP connection. A handshake of TLS can check only one of the `names`."""
+async def _connect(address: Address, tls: ssl.SSLContext | None, names: list[str]) -> tuple[asyncio.Transport, Socket]:
+    """Open a TCP connection. A handshake of TLS can check only one of the `names`, so they are tried in turn."""
     loop = asyncio.get_running_loop()
     mismatches = []
     for name in names:
         try:
-            return await loop.create_connection(Socket, *place, ssl=tls, server_hostname=name if tls else None)
+            return await loop.create_connection(Socket, *address, ssl=tls, server_hostname=name if tls else None)
         except ssl.SSLCertVerificationError as error:
-            if error.verify_code not in OTHER_HOST:
+            if error.verify_code not in HOST_MISMATCH_CODES:
                 raise
             mismatches.append(error)
     raise mismatches[0]
 
 
 class _Login:
-    """The user at one server or sentinel."""
+    """The user and the password at one server or sentinel."""
 
-    def __init__(self, s: Settings, place: Place, sentinel: bool) -> None:
-        self.secret = s.sentinel_password if sentinel else s.password
-        self.username = s.sentinel_username if sentinel else s.username
-        self._server = f"{'the sentinel' if sentinel else 'Redis'} at {shown(place)}"
+    def __init__(self, settings: Settings, address: Address, sentinel: bool) -> None:
+        self.secret = settings.sentinel_password if sentinel else settings.password
+        self.username = settings.sentinel_username if sentinel else settings.username
+        self._server = f"{'the sentinel' if sentinel else 'Redis'} at {format_address(address)}"
         self._option_prefix = "sentinel_" if sentinel else ""
-        self._settings = s
+        self._settings = settings
 
-    def auth(self, password: str) -> bytes:
-        return pack(("AUTH", self.username, password) if self.username else ("AUTH", password))
+    def auth_command(self, password: str) -> bytes:
+        return pack_command(("AUTH", self.username, password) if self.username else ("AUTH", password))
 
-    def failure(self, error: Exception, password: str) -> BrokerError:
+    def translate_error(self, error: Exception, password: str) -> BrokerError:
         return login_failure(error, self._server, password, self._option_prefix)
 
-    def keep_renewing(self, socket: Socket, sent: str, owner: Supervisor) -> None:
-        """See `keep_fresh`. A server that refuses the new password keeps the earlier login."""
+    def keep_renewing(self, socket: Socket, sent_password: str, owner: Supervisor) -> None:
+        """Start a task that sends each new password on this connection; see `start_secret_refresh`.
+
+        A server that refuses the new password keeps the earlier login.
+        """
 
         async def send(password: str) -> None:
             try:
-                await socket.log_in_again(self.auth(password), self._settings.command_timeout)
+                await socket.log_in_again(self.auth_command(password), self._settings.command_timeout)
             except hiredis.ReplyError as error:
-                raise self.failure(error, password) from None
+                raise self.translate_error(error, password) from None
 
         if self.secret and self.secret.changes and socket.broken is None:
             trouble = Trouble(logging.getLogger("streamfw.redis"), f"renewing the secret for {self._server}")
-            socket.renewal = keep_fresh(owner, self.secret, sent, self._settings.password_refresh, send, trouble)
+            socket.renewal = start_secret_refresh(
+                owner, self.secret, sent_password, self._settings.password_refresh, send, trouble
+            )

@@ -7,25 +7,28 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import unquote
 
-# They concern redis-py's pool, parser and retries. Its further options of TLS are refused as unknown, because a
-# connection without them might be less safe than the URL asks for.
-_IGNORED: Final = (
+# Options of redis-py's own client, in a URL that is shared with it. They concern its pool, parser and retries. Its
+# further options of TLS are refused as unknown, because a connection without them might be less safe than the URL asks
+# for.
+_IGNORED_OPTIONS: Final = (
     *("socket_read_size", "retry_on_timeout", "retry_on_error", "max_connections", "timeout"),
     *("decode_responses", "encoding", "encoding_errors", "protocol", "legacy_responses"),
     *("client_name", "lib_name", "lib_version"),
 )
-_OPTION: Final = re.compile(rf"({'|'.join(_IGNORED)}|socket_keepalive|health_check_interval)=([\w.:,%-]*)")
-_FALSE: Final = ("0", "f", "false", "n", "no", "off")
+_REDIS_PY_OPTION: Final = re.compile(
+    rf"({'|'.join(_IGNORED_OPTIONS)}|socket_keepalive|health_check_interval)=([\w.:,%-]*)"
+)
+_FALSE_WORDS: Final = ("0", "f", "false", "n", "no", "off")
 
 
-def sort_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
+def _split_ignored_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the parts of a query that streamfw reads, and the names of those that it ignores. As in redis-py, the
     first value of an option counts."""
     kept = list[str]()
     ignored = list[str]()
     seen = set[str]()
     for option in options:
-        match = _OPTION.fullmatch(option)
+        match = _REDIS_PY_OPTION.fullmatch(option)
         if match is None:
             kept.append(option)
             continue
@@ -35,7 +38,7 @@ def sort_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
             continue
         seen.add(name)
         if name == "socket_keepalive":
-            kept.append(f"{name}={'false' if value in _FALSE else 'true'}")
+            kept.append(f"{name}={'false' if value in _FALSE_WORDS else 'true'}")
         elif name == "health_check_interval" and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", value):
             kept.append(f"{name}={float(value)}")
         else:
@@ -43,7 +46,7 @@ def sort_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
     return kept, ignored
 
 
-def ignored_warning(names: Iterable[str]) -> str:
-    """Return the warning about these options."""
-    shown = [f"{name} (it needs a number of seconds)" if name not in _IGNORED else name for name in names]
-    return f"these options of redis-py in the URL have no effect on streamfw: {', '.join(shown)}"
+def _ignored_warning(names: Iterable[str]) -> str:
+    """Return the warning about these ignored options of redis-py."""
+    labels = [f"{name} (it needs a number of seconds)" if name not in _IGNORED_OPTIONS else name for name in names]
+    return f"these options of redis-py in the URL have no effect on streamfw: {', '.join(labels)}"

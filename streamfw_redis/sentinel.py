@@ -1,6 +1,6 @@
 """Finds the primary through Redis Sentinel, as the "Sentinel client spec" of Redis describes.
 
-Each new connection checks the role of its server. A former primary that is well accepts writes until the sentinels
+Each new connection checks the role of its server. A former primary that still runs accepts writes until the sentinels
 demote it, which discards them. So all connections are closed as soon as the address changes.
 """
 
@@ -13,55 +13,58 @@ import hiredis
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
-from .guides import Guides
-from .login import Place, log_in, shown
+from .guides import PrimaryDiscovery
+from .login import Address, format_address, log_in
 from .settings import Settings
-from .wire import Socket, pack
+from .wire import Socket, pack_command
 
 _log = logging.getLogger("streamfw.redis")
-_EVERY = 0.25  # seconds between two questions
+_POLL_SECONDS = 0.25  # between two queries for the primary
 
 
-class Sentinels(Guides):
-    """The sentinels of one primary."""
+class SentinelDiscovery(PrimaryDiscovery):
+    """Finds one primary by querying its sentinels."""
 
     def __init__(self, settings: Settings, owner: Supervisor) -> None:
-        super().__init__(settings, _EVERY, f"no sentinel names the primary {settings.master_name!r}", owner)
-        self._to_primary: list[Socket] = []
+        super().__init__(settings, _POLL_SECONDS, f"no sentinel names the primary {settings.master_name!r}", owner)
+        self._primary_sockets: list[Socket] = []
 
-    async def _log_in(self, place: Place) -> Socket:
-        def opened(socket: Socket) -> None:
-            self._to_primary = [*(one for one in self._to_primary if one.broken is None), socket]
-            if place != self._primary:
+    async def _log_in(self, address: Address) -> Socket:
+        def on_open(socket: Socket) -> None:
+            self._primary_sockets = [*(other for other in self._primary_sockets if other.broken is None), socket]
+            if address != self._primary:
                 socket.drop("the sentinels name another primary")
 
-        socket = await log_in(self._settings, place, self._settings.connect_timeout, self._tasks, opened)
-        if socket.facts.get(b"role") != b"master":
+        socket = await log_in(self._settings, address, self._settings.connect_timeout, self._tasks, on_open)
+        if socket.hello.get(b"role") != b"master":
             socket.drop()
-            raise BrokerUnavailable(f"the sentinels name {shown(place)} as the primary, but it is a replica")
+            raise BrokerUnavailable(f"the sentinels name {format_address(address)} as the primary, but it is a replica")
         return socket
 
-    async def _ask_one(self, guide: Place) -> Place:
-        s = self._settings
-        server = f"the sentinel at {shown(guide)}"
-        timeout = s.connect_timeout / len(s.hosts)
-        socket = await self._socket_to(guide, timeout, sentinel=True)
-        if socket.facts.get(b"mode") != b"sentinel":
-            raise BrokerRefused(f"{shown(guide)} is no sentinel; sentinels usually have the port 26379")
+    async def _query_node(self, node: Address) -> Address:
+        settings = self._settings
+        server = f"the sentinel at {format_address(node)}"
+        timeout = settings.connect_timeout / len(settings.hosts)
+        socket = await self._socket_to(node, timeout, sentinel=True)
+        if socket.hello.get(b"mode") != b"sentinel":
+            raise BrokerRefused(f"{format_address(node)} is no sentinel; sentinels usually have the port 26379")
         try:
-            found = await socket.ask(pack(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", s.master_name or "")), timeout)
+            reply = await socket.execute(
+                pack_command(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", settings.master_name or "")), timeout
+            )
         except hiredis.ReplyError as error:
             raise BrokerRefused(f"{server} refuses: {error}") from None
         except OSError as error:
             raise BrokerUnavailable(f"{server} cannot be reached: {error}") from None
-        if not found:
+        if not reply:
             raise BrokerRefused(f"{server} does not know that name; master_name is the one in its `sentinel monitor`")
-        return self._note((found[0].decode(errors="replace"), int(found[1])))
+        return self._apply_primary((reply[0].decode(errors="replace"), int(reply[1])))
 
-    def _note(self, primary: Place) -> Place:
+    def _apply_primary(self, primary: Address) -> Address:
+        """Close all connections to the former primary if the address has changed. Return the address."""
         if self._primary is not None and primary != self._primary:
-            moved = f"the primary {self._settings.master_name!r} has moved to {shown(primary)}"
-            _log.warning("%s; what %s had not replicated is lost", moved, shown(self._primary))
-            while self._to_primary:
-                self._to_primary.pop().drop(moved)
+            moved = f"the primary {self._settings.master_name!r} has moved to {format_address(primary)}"
+            _log.warning("%s; what %s had not replicated is lost", moved, format_address(self._primary))
+            while self._primary_sockets:
+                self._primary_sockets.pop().drop(moved)
         return primary

@@ -21,7 +21,7 @@ from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 
-from .redis_py import ignored_warning, sort_options
+from .redis_py import _ignored_warning, _split_ignored_options
 from .slots import DEFAULT_TAG
 
 
@@ -56,7 +56,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     max_body: int = 16 * 1024 * 1024
 
     def __post_init__(self) -> None:
-        refuse((*range_mistakes(self, _RANGES, ("db", "max_body")), *_mistakes_together(self)))
+        refuse((*range_mistakes(self, _RANGES, ("db", "max_body")), *_combination_mistakes(self)))
         if self.tls or self.sentinel_tls:
             tls_context(self.ca, self.cert, self.key)
 
@@ -73,32 +73,32 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
 }
 
 
-def _mistakes_together(s: Settings) -> Iterable[str]:
-    secure = "rediss+sentinel://" if s.master_name else "rediss://"
-    if s.hash_tag is not None:
-        secure = "rediss+cluster://"
-        if not re.fullmatch(r"[^{}\ud800-\udfff]+", s.hash_tag):
-            yield f"hash_tag={s.hash_tag!r}: a text without braces is needed, as in hash_tag=shop"
-        if s.db:
+def _combination_mistakes(settings: Settings) -> Iterable[str]:
+    tls_scheme = "rediss+sentinel://" if settings.master_name else "rediss://"
+    if settings.hash_tag is not None:
+        tls_scheme = "rediss+cluster://"
+        if not re.fullmatch(r"[^{}\ud800-\udfff]+", settings.hash_tag):
+            yield f"hash_tag={settings.hash_tag!r}: a text without braces is needed, as in hash_tag=shop"
+        if settings.db:
             yield "db: a cluster has only the database 0; keep services apart with hash_tag="
-    if not s.sentinel_tls:
-        yield from tls_mistakes(s, secure)
-    if s.ssl_cert_reqs not in ("none", "optional", "required"):
+    if not settings.sentinel_tls:
+        yield from tls_mistakes(settings, tls_scheme)
+    if settings.ssl_cert_reqs not in ("none", "optional", "required"):
         yield "ssl_cert_reqs: one of none, optional, required is needed"
-    if s.sentinel_username and not s.sentinel_password:
+    if settings.sentinel_username and not settings.sentinel_password:
         yield "sentinel_username without sentinel_password"
-    if len(s.hosts) > 1 and not s.master_name and s.hash_tag is None:
+    if len(settings.hosts) > 1 and not settings.master_name and settings.hash_tag is None:
         yield "url: one host is needed, the primary; sentinels need redis+sentinel://, and a cluster redis+cluster://"
 
 
-_TCP: Final = {"redis": 6379, "rediss": 6379, "valkey": 6379, "valkeys": 6379}
-_SENTINEL: Final = {"sentinel": 26379, "redis+sentinel": 26379, "rediss+sentinel": 26379}
-_CLUSTER: Final = {"redis+cluster": 6379, "rediss+cluster": 6379}
-_UNIX: Final = {"unix": 1, "redis+socket": 1}
-_SECURE: Final = ("rediss", "valkeys", "rediss+sentinel", "rediss+cluster")
-_READER: Final = UrlReader(
+_TCP_PORTS: Final = {"redis": 6379, "rediss": 6379, "valkey": 6379, "valkeys": 6379}  # the default port by scheme
+_SENTINEL_PORTS: Final = {"sentinel": 26379, "redis+sentinel": 26379, "rediss+sentinel": 26379}
+_CLUSTER_PORTS: Final = {"redis+cluster": 6379, "rediss+cluster": 6379}
+_UNIX_PORTS: Final = {"unix": 1, "redis+socket": 1}  # a placeholder, because `UrlReader` needs a port
+_TLS_SCHEMES: Final = ("rediss", "valkeys", "rediss+sentinel", "rediss+cluster")
+_URL_READER: Final = UrlReader(
     Settings,
-    ports=_TCP | _SENTINEL | _CLUSTER | _UNIX,
+    ports=_TCP_PORTS | _SENTINEL_PORTS | _CLUSTER_PORTS | _UNIX_PORTS,
     secure="rediss",
     form="redis://user:password@host:port/db?option=value (or rediss://..)",
     path="db",
@@ -111,20 +111,20 @@ _READER: Final = UrlReader(
         "virtual_host": "db",
     },
 )
-_PARTS: Final = re.compile(r"([\w+]+)://([^/?#]*)([^?]*)\??(.*)")
+_URL_PARTS: Final = re.compile(r"([\w+]+)://([^/?#]*)([^?]*)\??(.*)")  # scheme, authority, path and query
 
 
-def parsed(url: str, options: Mapping[str, object]) -> Settings:
+def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
     url = clean_url(url)
     scheme = url.partition("://")[0]
-    url, socket, _ = _in_one_form(url)
+    url, socket_path, _ = _normalize_url(url)
     if isinstance(mode := options.get("ssl_cert_reqs"), ssl.VerifyMode):
         options = {**options, "ssl_cert_reqs": mode.name}
-    values = _READER.read(url, options)
+    values = _URL_READER.read(url, options)
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
-    if socket:
-        hosts = ((socket, 0),)
+    if socket_path:
+        hosts = ((socket_path, 0),)
     if isinstance(values.get("db"), str):
         values["db"] = _database_number(values["db"])
     for option in ("password", "sentinel_password"):
@@ -146,23 +146,26 @@ def _database_number(path: str) -> int:
 
 
 def _secret(password: Password | None, file: str | None, option: str) -> Secret | None:
-    """An empty password counts as none."""
+    """Return the secret of a password or its file, or None. An empty password counts as none."""
     return Secret(password or None, file, option=option) or None
 
 
-def _certificate_checks(values: Mapping[str, object]) -> list[str]:
+def _ssl_option_names(values: Mapping[str, object]) -> list[str]:
     return [name for name in values if name.startswith("ssl_")]
 
 
 def _uses_tls(scheme: str, values: Mapping[str, object]) -> bool:
     if scheme == "sentinel":  # Celery has no scheme for sentinels with TLS. Its options switch TLS on.
-        return "ca" in values or "cert" in values or bool(_certificate_checks(values))
-    return scheme in _SECURE
+        return "ca" in values or "cert" in values or bool(_ssl_option_names(values))
+    return scheme in _TLS_SCHEMES
 
 
 def _apply_sentinel_options(scheme: str, values: dict[str, object]) -> None:
-    """Sentinels need the primary's name, and use TLS if the primary does. Other schemes refuse their options."""
-    if scheme in _SENTINEL:
+    """Complete and check the options for sentinels.
+
+    They need the primary's name, and use TLS if the primary does. Other schemes refuse their options.
+    """
+    if scheme in _SENTINEL_PORTS:
         values.setdefault("sentinel_tls", values["tls"])
         if not values.get("master_name"):
             raise ValueError("master_name is needed: the name of the primary in the sentinels' `sentinel monitor`")
@@ -173,8 +176,8 @@ def _apply_sentinel_options(scheme: str, values: dict[str, object]) -> None:
 
 
 def _apply_cluster_options(scheme: str, values: dict[str, object]) -> None:
-    """Every cluster has a hash tag, and no other server has one."""
-    if scheme in _CLUSTER:
+    """Set or refuse `hash_tag`. Every cluster has a hash tag, and no other server has one."""
+    if scheme in _CLUSTER_PORTS:
         values.setdefault("hash_tag", DEFAULT_TAG)
     elif "hash_tag" in values:
         raise ValueError("hash_tag without a cluster: write redis+cluster:// in the URL")
@@ -183,7 +186,7 @@ def _apply_cluster_options(scheme: str, values: dict[str, object]) -> None:
 def _refuse_checks_without_tls(values: Mapping[str, object]) -> None:
     if values["tls"] or values.get("sentinel_tls"):
         return
-    for name in _certificate_checks(values):
+    for name in _ssl_option_names(values):
         raise ValueError(f"{name} without TLS: write rediss://, rediss+sentinel:// or rediss+cluster:// in the URL")
 
 
@@ -195,45 +198,45 @@ def _verify_mode(spelling: str) -> str:
 
 def url_warnings(url: str) -> list[str]:
     """Return the warnings about a valid URL."""
-    *_, ignored = _in_one_form(clean_url(url))
-    return [ignored_warning(ignored)] if ignored else []
+    *_, ignored = _normalize_url(clean_url(url))
+    return [_ignored_warning(ignored)] if ignored else []
 
 
-def _in_one_form(url: str) -> tuple[str, str | None, list[str]]:
+def _normalize_url(url: str) -> tuple[str, str | None, list[str]]:
     """Return a URL as `UrlReader` takes it, the path of its Unix socket, and the options that are ignored."""
     if url.startswith("sentinel://"):
-        url = _joined(re.split(r"; *(?=sentinel://)", url.removesuffix(";")))
-    match = _PARTS.fullmatch(url)
+        url = _join_sentinel_urls(re.split(r"; *(?=sentinel://)", url.removesuffix(";")))
+    match = _URL_PARTS.fullmatch(url)
     if match is None or "@" in url[match.end(2) :] or "#" in url:  # the reader explains these
         return url, None, []
     scheme, authority, path, query = match.groups()
-    options, ignored = sort_options(query.split("&"))
-    socket = None
-    if scheme in _UNIX:
+    options, ignored = _split_ignored_options(query.split("&"))
+    socket_path = None
+    if scheme in _UNIX_PORTS:
         if authority.rpartition("@")[2] not in ("", "localhost") or len(path) < 2 or "%00" in path:
             raise ValueError(f"url: the absolute path of a socket is needed, as in {scheme}:///run/redis.sock?db=0")
         authority = "".join(authority.rpartition("@")[:2]) + "localhost"
-        socket = unquote(path)
+        socket_path = unquote(path)
         path = ""
-    elif scheme in _SENTINEL and (named := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
-        options = [f"master_name={quote(unquote(named[1]))}", *options]
-        path = named[2] or ""
-    return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket, ignored
+    elif scheme in _SENTINEL_PORTS and (name_match := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
+        options = [f"master_name={quote(unquote(name_match[1]))}", *options]
+        path = name_match[2] or ""
+    return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket_path, ignored
 
 
-def _joined(urls: list[str]) -> str:
+def _join_sentinel_urls(urls: list[str]) -> str:
     """Make one URL of Celery's list, in which any may have the login, the database and the options."""
     hosts = []
-    found: tuple[set[str], ...] = set(), set(), set()
+    variants: tuple[set[str], ...] = set(), set(), set()  # of the login, the path and the query
     for url in urls:
-        match = _PARTS.fullmatch(url)
+        match = _URL_PARTS.fullmatch(url)
         if match is None or "@" in url[match.end(2) :]:
             return url  # the reader explains it
         login, at, host = match[2].rpartition("@")
         hosts.append(host)
-        for values, value in zip(found, (login + at, match[3].removesuffix("/"), match[4]), strict=True):
+        for values, value in zip(variants, (login + at, match[3].removesuffix("/"), match[4]), strict=True):
             values.add(value)
-    if any(len(values - {""}) > 1 for values in found):
+    if any(len(values - {""}) > 1 for values in variants):
         raise ValueError("url: its sentinels differ in their login, database or options, which are the primary's")
-    login, path, query = map(max, found)
+    login, path, query = map(max, variants)  # each has at most one value that is not empty
     return f"sentinel://{login}{','.join(hosts)}{path}?{query}"

@@ -11,10 +11,10 @@ from __future__ import annotations
 from binascii import crc_hqx
 from typing import Final
 
-from .layout import raw
+from .layout import to_bytes
 
 DEFAULT_TAG: Final = "default"
-_SLOTS: Final = 16384
+_SLOT_COUNT: Final = 16384
 
 
 def hashed_part(key: bytes) -> bytes:
@@ -27,14 +27,14 @@ def hashed_part(key: bytes) -> bytes:
 
 def slot_of(key: bytes) -> int:
     """Return the number of a key's slot."""
-    return crc_hqx(hashed_part(key), 0) % _SLOTS
+    return crc_hqx(hashed_part(key), 0) % _SLOT_COUNT
 
 
-class Slot:
+class HashSlot:
     """The slot of a hash tag."""
 
     def __init__(self, tag: str) -> None:
-        self._tag = raw(tag)
+        self._tag = to_bytes(tag)
         self.prefix = b"streamfw:{%b}:" % self._tag
         self.number = slot_of(self.prefix)
 

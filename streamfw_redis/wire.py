@@ -1,4 +1,4 @@
-"""One connection to a server: hiredis packs the commands and parses the answers.
+"""One connection to a server: hiredis packs the commands and parses the replies.
 
 redis-py's connections are not used. They carry one command at a time, and their errors and arguments differ between its
 major versions.
@@ -16,80 +16,81 @@ from typing import Any, TypeAlias, cast
 import hiredis
 
 Argument: TypeAlias = bytes | str | int
-pack = cast("Callable[[tuple[Argument, ...]], bytes]", hiredis.pack_command)  # its stub allows one element
+pack_command = cast("Callable[[tuple[Argument, ...]], bytes]", hiredis.pack_command)  # its stub allows one element
 
 
-def _answers_auth(answer: object) -> bool:
-    return answer == b"OK" or isinstance(answer, hiredis.ReplyError)
+def _is_auth_reply(reply: object) -> bool:
+    return reply == b"OK" or isinstance(reply, hiredis.ReplyError)
 
 
 class Socket(asyncio.Protocol):
-    """Sends commands without waiting for earlier answers. The server answers in order.
-
-    `broken`: why the connection has ended. `retired`: it ends after its last answer. `on_push` gets what answers no
-    command, and `on_end` is called when the connection ends. `unblock` ends a blocking command soon. `renewal`: the
-    task that sends new passwords.
-    """
+    """A connection that pipelines commands: it sends them without waiting for earlier replies, which come in order."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
         self._reader = hiredis.Reader()
-        self.waiting: deque[tuple[asyncio.Future[Any], asyncio.TimerHandle]] = deque()
-        self.broken: OSError | None = None
-        self.retired = False
-        self.heard = time.monotonic()  # when the server has last sent anything
-        self.facts: dict[bytes, Any] = {}  # the answer to HELLO
-        self.on_push: Callable[[Any], object] = lambda answer: self.drop(str(answer))  # as at ``maxclients``
-        self.on_end: Callable[[], object] = lambda: None
-        self.unblock: Callable[[], object] = lambda: None
-        self.renewal: asyncio.Task[None] | None = None
-        self.subscribed = False
+        # The future and the timer of each command without a reply.
+        self.pending: deque[tuple[asyncio.Future[Any], asyncio.TimerHandle]] = deque()
+        self.broken: OSError | None = None  # why the connection has ended
+        self.is_retired = False  # it ends after its last reply
+        self.last_received_at = time.monotonic()  # when the server has last sent anything
+        self.hello: dict[bytes, Any] = {}  # the reply to HELLO
+        # Gets data that is no reply to a command. By default, that is an error such as the one at ``maxclients``.
+        self.on_push: Callable[[Any], object] = lambda reply: self.drop(str(reply))
+        self.on_end: Callable[[], object] = lambda: None  # called when the connection ends
+        self.unblock: Callable[[], object] = lambda: None  # ends a blocking command soon
+        self.renewal: asyncio.Task[None] | None = None  # the task that sends new passwords
+        self.subscribed = False  # to a channel, so that only AUTH gets ordinary replies
 
-    async def ask(self, command: bytes, timeout: float) -> Any:
-        """Return the answer to a packed command. Raises `hiredis.ReplyError` for an error of the server, and `OSError`
-        if the connection ends first. It ends with `TimeoutError` after `timeout` seconds."""
+    async def execute(self, command: bytes, timeout: float) -> Any:
+        """Return the reply to a packed command.
+
+        Raises `hiredis.ReplyError` for an error of the server, and `OSError` if the connection ends first. It ends with
+        `TimeoutError` after `timeout` seconds.
+        """
         if self.broken is not None:
             raise self.broken
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[Any] = loop.create_future()
-        self.waiting.append((answer, loop.call_later(timeout, self._expire, timeout)))
+        reply: asyncio.Future[Any] = loop.create_future()
+        self.pending.append((reply, loop.call_later(timeout, self._on_timeout, timeout)))
         self.transport.write(command)
         try:
-            return await answer
+            return await reply
         finally:
-            if self.retired:
+            if self.is_retired:
                 self.retire()
 
     async def log_in_again(self, auth: bytes, timeout: float) -> None:
-        """Like `ask` for a packed ``AUTH``, also while the connection is blocked or subscribed."""
+        """Like `execute` for a packed ``AUTH``, also while the connection is blocked or subscribed."""
         self.unblock()
-        await self.ask(auth, math.inf if self.subscribed else timeout)  # a slow subscriber stops reading
+        await self.execute(auth, math.inf if self.subscribed else timeout)  # a slow subscriber stops reading
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        self.heard = time.monotonic()
+        self.last_received_at = time.monotonic()
         self._reader.feed(data)
         try:
-            while self.broken is None and (answer := self._reader.gets()) is not False:
-                self._received(answer)
+            while self.broken is None and (reply := self._reader.gets()) is not False:
+                self._dispatch(reply)
         except hiredis.ProtocolError:
             self.drop("it does not speak the protocol of Redis")
 
-    def _received(self, answer: object) -> None:
-        if not self.waiting or (self.subscribed and not _answers_auth(answer)):
-            self.on_push(answer)
+    def _dispatch(self, reply: object) -> None:
+        """Complete the oldest pending command with a reply, or pass the data to `on_push`."""
+        if not self.pending or (self.subscribed and not _is_auth_reply(reply)):
+            self.on_push(reply)
             return
-        future, timer = self.waiting.popleft()
+        future, timer = self.pending.popleft()
         timer.cancel()
         if future.cancelled():
             return
-        if isinstance(answer, hiredis.ReplyError):
-            future.set_exception(answer)
+        if isinstance(reply, hiredis.ReplyError):
+            future.set_exception(reply)
         else:
-            future.set_result(answer)
+            future.set_result(reply)
 
     def eof_received(self) -> None:
         self.drop("the server has closed it")
@@ -97,30 +98,31 @@ class Socket(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         error = ConnectionError(str(exc or "") or "the server has closed it")
         error.__cause__ = exc
-        self._end(error)
+        self._abort(error)
 
-    def _expire(self, timeout: float) -> None:
-        self._end(TimeoutError(f"no answer within {timeout:g} s"))
+    def _on_timeout(self, timeout: float) -> None:
+        self._abort(TimeoutError(f"no answer within {timeout:g} s"))
 
-    def drop(self, why: str = "it was closed") -> None:
+    def drop(self, reason: str = "it was closed") -> None:
         """Close at once. An orderly end would wait for a server that may be frozen."""
-        self._end(ConnectionError(why))
+        self._abort(ConnectionError(reason))
 
     def retire(self) -> None:
-        """Close as soon as no caller waits for an answer."""
-        self.retired = True
-        if all(future.done() for future, _ in self.waiting):
+        """Close as soon as no caller waits for a reply."""
+        self.is_retired = True
+        if all(future.done() for future, _ in self.pending):
             self.drop()
 
-    def _end(self, error: OSError) -> None:
+    def _abort(self, error: OSError) -> None:
+        """Close the socket, and fail all pending commands with `error`. Only the first call counts."""
         if self.broken is not None:
             return
         self.broken = error
         self.transport.abort()
         if self.renewal is not None:
             self.renewal.cancel()
-        while self.waiting:
-            future, timer = self.waiting.popleft()
+        while self.pending:
+            future, timer = self.pending.popleft()
             timer.cancel()
             if not future.cancelled():
                 future.set_exception(error)

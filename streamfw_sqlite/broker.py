@@ -13,24 +13,24 @@ from urllib.parse import quote
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription, UnitOfWork
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.sql.connection import name_mistakes
-from streamfw.brokerkit.sql.inserts import Inserts
-from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.transactions import CallerTransactions
 
 from .callers import CallerTransaction
-from .connection import MIGRATIONS, POLL, SqliteConnection, missing_steps
-from .differences import differences
+from .connection import MIGRATIONS, POLL, SqliteConnection, missing_statements
+from .differences import _differences
 from .errors import translated
 from .location import location_warnings
 from .own_tables import read_layout
 from .session import SqliteDialect, perform
-from .settings import DRIVERS, Synchronous, parsed
+from .settings import DRIVERS, Synchronous, parse_settings
 
 
 class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
@@ -81,13 +81,13 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         routes: Mapping[str, QueueTable] | None = None,
     ) -> None:
         super().__init__(url)
-        given = {"lease": lease, "busy_timeout": busy_timeout, "synchronous": synchronous, "max_body": max_body}
-        self._settings = parsed(url, given)
-        self._queues = Queues(SqliteDialect(), self._settings.max_body, lambda names: None)
+        options = {"lease": lease, "busy_timeout": busy_timeout, "synchronous": synchronous, "max_body": max_body}
+        self._settings = parse_settings(url, options)
+        self._queues = StandardTable(SqliteDialect(), self._settings.max_body, lambda names: None)
         self.routes = TableRoutes(routes)
-        self._inserts = Inserts(self.routes, read_layout)
+        self._inserts = OwnInserts(self.routes, read_layout)
         self._queues.inserts = self._inserts
-        self._decoders: dict[tuple[str, str], RowBodies] = {}
+        self._decoders: dict[tuple[str, str], RowBodyDecoder] = {}
         self._has_warned = False
         self.capabilities = msgspec.structs.replace(SqliteBroker.capabilities, max_body=self._settings.max_body)
 
@@ -108,7 +108,7 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
         """See `Broker.differences_of`."""
-        return dict(differences(subscription))
+        return dict(_differences(subscription))
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
@@ -128,14 +128,14 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         table = subscription.source
         if not isinstance(table, QueueTable) or table.payload is not None:
             return None
-        bodies = RowBodies(annotation)
+        bodies = RowBodyDecoder(annotation)
         self._decoders[subscription.name, subscription.group] = bodies
         return bodies
 
     def caller_transaction(self, connection: object) -> UnitOfWork:
         """See `CallerTransactions.caller_transaction`."""
         if not self._has_warned:  # a program that publishes only in its own transactions never connects
-            self._warn()
+            self._warn_of_location()
         return CallerTransaction(connection, self.path, self._queues)
 
     def address(self) -> str:
@@ -143,23 +143,24 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         return f"sqlite:///{quote(self.path, errors='surrogateescape')}"
 
     def _has_one_writer(self) -> bool:
+        """Return True, because SQLite lets only one transaction write at a time."""
         return True
 
     def missing_data(self) -> str | None:
-        """Return the path if the file does not exist yet. Commands that only look stop then."""
+        """Return the path if the file does not exist yet. Commands that only read stop then."""
         return None if os.path.lexists(self.path) else self.path
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""
         if not self._has_warned:
-            self._warn()
+            self._warn_of_location()
         return SqliteConnection(self._settings, self._inserts, self._decoders)
 
     def location_warnings(self) -> list[str]:
         """Return what endangers the file where it is, such as a mount without its directory. The first use logs it."""
         return location_warnings(self.path)
 
-    def _warn(self) -> None:
+    def _warn_of_location(self) -> None:
         self._has_warned = True
         for text in self.location_warnings():
             logging.getLogger("streamfw.sqlite").warning("%s", text)
@@ -167,19 +168,22 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
 async def migrate(broker: SqliteBroker, plan: bool = False) -> Sequence[str]:
     """Create or update the tables, and return the statements. With `plan`, change nothing. Raises `BrokerError`."""
-    steps = await in_thread(lambda: _planned(broker))
+    steps = await in_thread(lambda: _missing_statements(broker))
     if not plan:
         async with broker.connect():
             pass
     return steps
 
 
-def _planned(broker: SqliteBroker) -> Sequence[str]:
-    """Use a plain connection, because those of the broker create the file and change its journal mode."""
+def _missing_statements(broker: SqliteBroker) -> Sequence[str]:
+    """Return the statements that the file lacks.
+
+    It uses a plain connection, because those of the broker create the file and change its journal mode.
+    """
     if broker.missing_data():
         return MIGRATIONS.missing()
     try:
         with closing(sqlite3.connect(broker.path, timeout=broker._settings.busy_timeout)) as connection:
-            return perform(missing_steps, connection)
+            return perform(missing_statements, connection)
     except sqlite3.Error as error:
         raise translated(error, broker.path) from error

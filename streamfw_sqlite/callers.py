@@ -12,20 +12,20 @@ from functools import partial
 from typing import Final, TypeVar
 
 from streamfw.brokerkit.sql.addresses import SqlAddresses
-from streamfw.brokerkit.sql.callers import ELSEWHERE, Elsewhere, SqlCallerUnit
-from streamfw.brokerkit.sql.changes import Changes
+from streamfw.brokerkit.sql.callers import ELSEWHERE, OtherDatabase, SqlCallerUnit
+from streamfw.brokerkit.sql.changes import MessageChanges
 from streamfw.brokerkit.sql.connection import check_format
 from streamfw.brokerkit.sql.database import Session, Work
 from streamfw.brokerkit.sql.jobs import SqlRecords
-from streamfw.brokerkit.sql.queues import Queues
-from streamfw.brokerkit.store.callers import Drivers, no_transaction
+from streamfw.brokerkit.sql.queues import StandardTable
+from streamfw.brokerkit.store.callers import Drivers, no_transaction_error
 from streamfw.contracts.store.jobs import Records
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 from .connection import migrate
-from .private import Aiosqlite, is_aiosqlite
-from .session import is_file, perform
+from .private import AiosqliteThread, is_aiosqlite
+from .session import is_connected_to, perform
 from .transaction import HandlerConnection
 
 T = TypeVar("T")
@@ -33,6 +33,7 @@ _TAKE_LOCK: Final = "update streamfw_format set id = id where 0"
 
 
 def _is_locked_out(connection: sqlite3.Connection, sql: str) -> bool:
+    """Execute a statement, and return whether it has failed because the database is locked."""
     try:
         connection.execute(sql)
     except sqlite3.OperationalError as error:
@@ -40,13 +41,14 @@ def _is_locked_out(connection: sqlite3.Connection, sql: str) -> bool:
     return False
 
 
-def _in_empty_tables(reading: Work[T]) -> T:
+def _read_empty_tables(reading: Work[T]) -> T:
+    """Run a read on empty tables in memory, for the result that a file without streamfw's tables should give."""
     with closing(sqlite3.connect(":memory:")) as empty:
         perform(migrate, empty)
         return perform(reading, empty)
 
 
-async def _migrating_on_demand(session: Session, statement: Work[T]) -> T:
+async def _run_or_migrate(session: Session, statement: Work[T]) -> T:
     """Run one statement, and again after a migration if the file lacks its table or one of its columns."""
     try:
         return await statement(session)
@@ -64,7 +66,7 @@ def _is_connection(driver: object) -> bool:
 _DRIVERS: Final = Drivers(
     dialects=("sqlite",),
     accepts=_is_connection,
-    given="{driver.__name__}",
+    name_format="{driver.__name__}",
     libraries="sqlite3, aiosqlite or Django",
     target="the broker's SQLite file",
 )
@@ -73,7 +75,7 @@ _DRIVERS: Final = Drivers(
 class CallerTransaction(SqlCallerUnit):
     """A caller's transaction in the SQLite file at `path`."""
 
-    def __init__(self, using: object, path: str, queues: Queues) -> None:
+    def __init__(self, using: object, path: str, queues: StandardTable) -> None:
         super().__init__(using, _DRIVERS)
         self._path = path
         self._queues = queues
@@ -81,16 +83,16 @@ class CallerTransaction(SqlCallerUnit):
     def _address(self) -> str:
         return f"SQLite {self._path}"
 
-    async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | Elsewhere:
+    async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | OtherDatabase:
         """Run `work` in the thread that `driver` belongs to."""
 
-        def run(plain: sqlite3.Connection) -> T | Elsewhere:
-            if not is_file(plain, self._path):
+        def run(plain: sqlite3.Connection) -> T | OtherDatabase:
+            if not is_connected_to(plain, self._path):
                 return ELSEWHERE
             # sqlite3 begins a transaction at the first write, unless it is set to commit each statement.
             if writes and not plain.in_transaction:
                 if plain.isolation_level is None or getattr(plain, "autocommit", None) is True:
-                    raise no_transaction("execute BEGIN IMMEDIATE first")
+                    raise no_transaction_error("execute BEGIN IMMEDIATE first")
                 plain.execute("begin immediate")
             return perform(work, plain)
 
@@ -100,28 +102,28 @@ class CallerTransaction(SqlCallerUnit):
             return run(driver)
         if not is_aiosqlite(driver):  # SQLAlchemy's dialect for SQLite also has other drivers
             raise _DRIVERS.refusal(self.connection, driver)
-        thread = Aiosqlite(driver)
+        thread = AiosqliteThread(driver)
         return await thread.call(run, thread.plain)
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
 
-        async def storing(session: Session) -> Sequence[PublishError | None]:
-            answers = await self._queues.store(session, messages)
-            if (record := self.record_with(messages)) is not None and answers[0] is None:
-                run = partial(_migrating_on_demand, session)
+        async def store(session: Session) -> Sequence[PublishError | None]:
+            results = await self._queues.store(session, messages)
+            if (record := self.record_with(messages)) is not None and results[0] is None:
+                run = partial(_run_or_migrate, session)
                 await SqlRecords(self._queues.dialect, run, run).add_first(record)
                 self.has_record = True
-            return answers
+            return results
 
-        return await self._write(storing, added_tables=any(one.unique for one in messages))
+        return await self._write(store, added_tables=any(message.unique for message in messages))
 
     def jobs(self) -> Records:
         """See `CallerUnit.jobs`."""
         return SqlRecords(self._queues.dialect, self._read, self._write)
 
-    def _waiting_messages(self) -> Changes:
-        return Changes(self._queues.dialect, self._write)
+    def _unique_messages(self) -> MessageChanges:
+        return MessageChanges(self._queues.dialect, self._write)
 
     def addresses(self) -> SqlAddresses:
         """See `CallerUnit.addresses`. A publish follows, so reads take the write lock too."""
@@ -134,10 +136,14 @@ class CallerTransaction(SqlCallerUnit):
         except sqlite3.OperationalError as error:
             if not str(error).startswith("no such table"):
                 raise
-        return _in_empty_tables(reading)
+        return _read_empty_tables(reading)
 
     async def _write(self, writing: Work[T], added_tables: bool = True) -> T:
-        """Write, after creating the tables that are missing. They can be missing because the app has never run."""
+        """Write, after creating the tables that are missing.
+
+        They can be missing because the app has never run. `added_tables`: the write also needs tables of later
+        migrations.
+        """
 
         async def work(session: Session) -> T:
             try:
@@ -156,15 +162,15 @@ class CallerTransaction(SqlCallerUnit):
     def blocks_others(self) -> bool:
         """See `CallerUnit.blocks_others`. sqlite3 does not tell who holds the write lock. The caller holds it if the
         caller's connection can write at once and another connection cannot."""
-        own = self._callers[0].plain
-        if not isinstance(own, sqlite3.Connection) or not is_file(own, self._path):
+        caller_connection = self._callers[0].driver_connection
+        if not isinstance(caller_connection, sqlite3.Connection) or not is_connected_to(caller_connection, self._path):
             return False
         with closing(sqlite3.connect(self._path, timeout=0, isolation_level=None)) as other:
             if not _is_locked_out(other, "begin immediate"):
                 return False
-        ((patience,),) = own.execute("pragma busy_timeout").fetchall()
-        own.execute("pragma busy_timeout = 0")
+        ((busy_timeout,),) = caller_connection.execute("pragma busy_timeout").fetchall()
+        caller_connection.execute("pragma busy_timeout = 0")
         try:
-            return not _is_locked_out(own, _TAKE_LOCK)
+            return not _is_locked_out(caller_connection, _TAKE_LOCK)
         finally:
-            own.execute(f"pragma busy_timeout = {patience}")
+            caller_connection.execute(f"pragma busy_timeout = {busy_timeout}")

@@ -1,4 +1,5 @@
-"""A column of a service's table. Its declared type says how it stores values.
+"""A column of an *own table*, which is a user's table that a subscriber reads as a queue. Its declared type says how it
+stores values. Its *role* is the option of `QueueTable` that names it, such as ``due``.
 
 SQLite rewrites a whole row when its size changes, as in a retry. So large values are cheaper in a second table.
 """
@@ -11,13 +12,14 @@ from contextlib import suppress
 from datetime import datetime, time
 from typing import Final
 
-from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind
-from streamfw.brokerkit.own_tables.options import TIMES, QueueTable
-from streamfw.brokerkit.sql.database import SECOND, Record
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, ColumnKind
+from streamfw.brokerkit.own_tables.options import TIME_ROLES, QueueTable
+from streamfw.brokerkit.sql.database import SECOND, ResultRow
 from streamfw.brokerkit.sql.own_columns import OwnColumn
 
 _NULLS_LAST: Final = " nulls last" if sqlite3.sqlite_version_info >= (3, 30) else ""
-_KINDS: Final[dict[str, Kind]] = {  # the first one that the type has
+# The first pattern that matches the declared type counts.
+_KIND_BY_PATTERN: Final[dict[str, ColumnKind]] = {
     "BOOL": "boolean",
     "INT": "integer",
     "REAL|FLOA|DOUB": "number",
@@ -30,24 +32,29 @@ _KINDS: Final[dict[str, Kind]] = {  # the first one that the type has
 }
 
 
-def _mentioned(name: str, before: str, sql: str, after: str = "") -> bool:
+def _mentions_column(name: str, before: str, sql: str, after: str = "") -> bool:
+    """Return whether `sql` has a column's name, quoted or not, between the patterns `before` and `after`."""
     return re.search(rf"""{before}["`\[]?\b{re.escape(name)}\b["`\]]?{after}""", sql, re.IGNORECASE) is not None
 
 
-def column_facts(table: QueueTable, declared: Record, created: str, is_rowid: bool) -> ColumnFacts:
-    """Return the facts for a row of ``table_xinfo``. `created`: the statement that has created the table."""
+def column_facts(table: QueueTable, declared: ResultRow, table_sql: str, is_rowid: bool) -> ColumnFacts:
+    """Return the facts for a row of ``table_xinfo``. `table_sql`: the statement that has created the table."""
     name, type, required, default, _, generated = declared
-    kind: Kind = next((kind for pattern, kind in _KINDS.items() if re.search(pattern, type.upper())), "other")
-    if kind == "text" and _mentioned(name, r"check\s*\(+\s*json_valid\(\s*", created):  # as Django declares JSON
+    kind: ColumnKind = next(
+        (kind for pattern, kind in _KIND_BY_PATTERN.items() if re.search(pattern, type.upper())), "other"
+    )
+    # As Django declares JSON.
+    if kind == "text" and _mentions_column(name, r"check\s*\(+\s*json_valid\(\s*", table_sql):
         kind = "json"
-    marks = name in (table.done, table.dead)
-    if marks and default in ("0", "'0'") and kind not in ("boolean", "integer"):  # zero marks nothing; see `unset`
+    marks_end = name in (table.done, table.dead)
+    # Zero marks nothing; see `is_unset`.
+    if marks_end and default in ("0", "'0'") and kind not in ("boolean", "integer"):
         kind = "number" if kind == "number" else "other"
-    elif kind in ("text", "date", "other") and name in [getattr(table, role) for role in TIMES]:
+    elif kind in ("text", "date", "other") and name in [getattr(table, role) for role in TIME_ROLES]:
         kind = "timestamp"
     elif type.upper().startswith(("DECIMAL", "NUMERIC")):
         kind = "number"
-    has_default = is_rowid or (default is not None and (marks or default.lower() != "null"))
+    has_default = is_rowid or (default is not None and (marks_end or default.lower() != "null"))
     return ColumnFacts(
         name=name, type=type, kind=kind, nullable=not (required or is_rowid), has_default=has_default,
         generated=bool(generated), untyped=True,
@@ -55,63 +62,76 @@ def column_facts(table: QueueTable, declared: Record, created: str, is_rowid: bo
 
 
 class DeclaredColumn(OwnColumn):
-    """See `OwnColumn`. `created`, `indexed`: the statements for its table and for the indexes.
+    """See `OwnColumn`. `table_sql`, `index_sql`: the statements for its table and for the indexes.
 
     A time is a number of seconds, or else ISO 8601, in UTC unless it has an offset. Its spellings do not sort alike,
     so SQLite compares them as days.
     """
 
-    def __init__(self, sql: str, facts: ColumnFacts, created: str, indexed: str) -> None:
+    def __init__(self, sql: str, facts: ColumnFacts, table_sql: str, index_sql: str) -> None:
         super().__init__(sql, facts)
         self._is_text = facts.kind not in ("boolean", "integer", "number")
-        self.step = 1000 if self._is_text else self.step
-        self._of_django = f'"{facts.name}" {facts.type.lower()} ' in created
-        self._indexed = _mentioned(facts.name, r"[(,]\s*", indexed, r"\s*(?:asc\s*)?[,)]")
-        self._indexed_as_null = _mentioned(facts.name, "", indexed, r"\s+is\s+null")
+        self.precision = 1000 if self._is_text else self.precision  # in microseconds
+        # Django quotes the name, and writes the type in lower case.
+        self._is_from_django = f'"{facts.name}" {facts.type.lower()} ' in table_sql
+        self._is_indexed = _mentions_column(facts.name, r"[(,]\s*", index_sql, r"\s*(?:asc\s*)?[,)]")
+        self._has_is_null_index = _mentions_column(facts.name, "", index_sql, r"\s+is\s+null")
 
     def literal(self, value: str | int) -> str:
         """See `OwnColumn.literal`."""
         return str(value) if isinstance(value, int) else "'" + value.replace("'", "''") + "'"
 
-    def _timestamp(self, time: datetime) -> object:
-        """An ORM finds a time only in its own spelling. Django's has no fraction of zero."""
-        return time.isoformat(" ", "auto" if self._of_django else "microseconds")
+    def _encode_timestamp(self, time: datetime) -> object:
+        """Return a time as the ORM spells it, because an ORM finds no other spelling.
 
-    def stored(self, time: int) -> object:
-        """See `Column.stored`."""
-        return time / SECOND if self.facts.kind == "number" else super().stored(time)
+        Django omits a fraction of zero.
+        """
+        return time.isoformat(" ", "auto" if self._is_from_django else "microseconds")
 
-    def taken(self, value: object) -> object:
-        """See `OwnColumn.taken`. A date or a text that only its role makes a time keeps its spelling, unless an index
-        sorts by it."""
-        by_role = self.facts.kind == "timestamp" and not self.facts.type.upper().startswith(("DATETIME", "TIMESTAMP"))
-        if by_role and isinstance(value, str) and not (self._indexed and len(value) > len("2000-01-01")):
+    def encode_time(self, time: int) -> object:
+        """See `Column.encode_time`."""
+        return time / SECOND if self.facts.kind == "number" else super().encode_time(time)
+
+    def from_json(self, value: object) -> object:
+        """See `OwnColumn.from_json`.
+
+        A date or a text that only its role makes a time keeps its spelling, unless an index sorts by it.
+        """
+        is_time_by_role = self.facts.kind == "timestamp" and not self.facts.type.upper().startswith(
+            ("DATETIME", "TIMESTAMP")
+        )
+        if is_time_by_role and isinstance(value, str) and not (self._is_indexed and len(value) > len("2000-01-01")):
             return value
         if self.facts.type.upper() == "TIME" and isinstance(value, str):
             with suppress(ValueError):
-                return time.fromisoformat(value).isoformat("auto" if self._of_django else "microseconds")
-        return super().taken(value)
+                return time.fromisoformat(value).isoformat("auto" if self._is_from_django else "microseconds")
+        return super().from_json(value)
 
     @property
-    def ordered(self) -> str:
-        """See `Column.ordered`."""
+    def time_order(self) -> str:
+        """See `Column.time_order`."""
+        # 2440587.5 is the Julian day of 1970-01-01.
         days = (
             f"case typeof({self.sql}) when 'text' then julianday({self.sql}) else {self.sql} / 86400.0 + 2440587.5 end"
         )
         return days if self._is_text else self.sql
 
     @property
-    def sorting(self) -> str:
-        """See `Column.sorting`. An index has the texts, which are in order if they are spelled alike."""
-        return (self.sql if self._indexed else self.ordered) + (_NULLS_LAST if self.nullable else "")
+    def claim_order(self) -> str:
+        """See `Column.claim_order`. An index has the texts, which are in order if they are spelled alike."""
+        return (self.sql if self._is_indexed else self.time_order) + (_NULLS_LAST if self.nullable else "")
 
-    def compared(self, operator: str) -> str:
-        """See `Column.compared`."""
-        return f"coalesce({self.ordered}, 0) {operator} julianday(?)" if self._is_text else super().compared(operator)
+    def compare_time(self, operator: str) -> str:
+        """See `Column.compare_time`."""
+        return (
+            f"coalesce({self.time_order}, 0) {operator} julianday(?)"
+            if self._is_text
+            else super().compare_time(operator)
+        )
 
     @property
-    def unset(self) -> str:
-        """See `Column.unset`. Zero marks nothing, unless a partial index says that open rows have null."""
-        if self.facts.is_flag or self._indexed_as_null:
-            return super().unset
+    def is_unset(self) -> str:
+        """See `Column.is_unset`. Zero marks nothing, unless a partial index says that open rows have null."""
+        if self.facts.is_flag or self._has_is_null_index:
+            return super().is_unset
         return f"coalesce({self.sql}, 0) = 0"

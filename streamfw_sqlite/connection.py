@@ -8,12 +8,12 @@ from importlib.resources import files
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.sql.broadcasts import SqlBroadcasts
 from streamfw.brokerkit.sql.connection import check_format
 from streamfw.brokerkit.sql.database import Session
-from streamfw.brokerkit.sql.inserts import Inserts
-from streamfw.brokerkit.sql.lookout import OWN_POLL
+from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.lookout import SOURCE_POLL_SECONDS
 from streamfw.brokerkit.sql.migrations import Migrations
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
@@ -23,22 +23,23 @@ from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
 from .database import SqliteDatabase
-from .own_tables import subscribers_layout
+from .own_tables import read_subscriber_layout
 from .private import AIOSQLITE
 from .report_files import ReportFiles
 from .settings import Settings
 from .transaction import HandlerConnection
 
-POLL: Final = OWN_POLL  # seconds between two looks for expired leases; commits and due times wake a subscriber earlier
+# Seconds between two polls for expired leases; commits and due times wake a subscriber earlier.
+POLL: Final = SOURCE_POLL_SECONDS
 MIGRATIONS: Final = Migrations(files("streamfw_sqlite") / "migrations")
-_EXISTING: Final = "select name from sqlite_master where name glob 'streamfw_*'" + "".join(
+_EXISTING_OBJECTS: Final = "select name from sqlite_master where name glob 'streamfw_*'" + "".join(
     f"\nunion all select '{table}.' || name from pragma_table_info('{table}')" for table in MIGRATIONS.extended
 )
 
 
-async def missing_steps(session: Session) -> list[str]:
+async def missing_statements(session: Session) -> list[str]:
     """Return the statements that the file lacks. Raises `BrokerRefused` if it has tables that cannot be used."""
-    existing = {row[0] for row in await session.rows(_EXISTING)}
+    existing = {row[0] for row in await session.rows(_EXISTING_OBJECTS)}
     has_format = "streamfw_format" in existing
     if has_format:
         await check_format(session)
@@ -47,43 +48,48 @@ async def missing_steps(session: Session) -> list[str]:
 
 async def migrate(session: Session) -> None:
     """Create the tables that the file lacks. Raises `BrokerRefused` if it has some that cannot be used."""
-    for sql in await missing_steps(session):
+    for sql in await missing_statements(session):
         await session.run(sql)
 
 
 class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
-    """Created by `SqliteBroker`."""
+    """The queues and stores in one SQLite file. Created by `SqliteBroker`."""
 
     database: SqliteDatabase
     orm_drivers = ("sqlite3", "pysqlite", "aiosqlite")
 
-    def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
-        super().__init__(SqliteDatabase(settings, self._changed), inserts, settings.lease, POLL, settings.max_body)
+    def __init__(
+        self, settings: Settings, inserts: OwnInserts, decoders: Mapping[tuple[str, str], RowBodyDecoder]
+    ) -> None:
+        super().__init__(
+            SqliteDatabase(settings, self._on_other_commit), inserts, settings.lease, POLL, settings.max_body
+        )
         self._settings = settings
         self._decoders = decoders
         self._reports = ReportFiles(settings.path)
 
-    def _changed(self) -> None:
-        self.lookout.soon()
+    def _on_other_commit(self) -> None:
+        """Check for new messages, because another connection has committed."""
+        self.poller.poll_soon()
         for source in self.sources:
-            if source not in self._readers:  # a table of the service
+            if source not in self._standard_sources:  # a table of the service
                 source.wake()
 
     async def begin(self) -> None:
         """See `Connection.begin`. Creates the file and its tables."""
         AIOSQLITE.warn_if_imported()
-        if await self.database.read(missing_steps):
+        if await self.database.read(missing_statements):
             await self.database.write(migrate)
 
     async def layout_of(self, subscription: Subscription) -> OwnLayout:
         """See `SqlConnection.layout_of`."""
         decoder = self._decoders.get((subscription.name, subscription.group))
-        return await self.database.read(lambda session: subscribers_layout(session, subscription, decoder))
+        return await self.database.read(lambda session: read_subscriber_layout(session, subscription, decoder))
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`."""
-        if why := self.database.write_lock.waits_for_itself():
-            return [Rejected(why, name=one.name, message_id=one.message_id) for one in messages]
+        if reason := self.database.write_lock.waits_for_itself():
+            return [Rejected(reason, name=message.name, message_id=message.message_id) for message in messages]
         return await super().publish(messages)
 
     async def processes(self) -> Sequence[StoredReport]:

@@ -7,35 +7,39 @@ import sqlite3
 from collections.abc import Callable
 from typing import TypeVar
 
-from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.leases.table import FailureType
 from streamfw.brokerkit.sql.database import Database, Work
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused
 
-from .errors import failure
+from .errors import classify_failure
 from .session import SqliteDialect, perform
 from .settings import Settings
 from .transaction import SqliteTransaction, WriteLock
-from .worker import Files, Worker
+from .worker import ConnectionThread, DatabaseFiles
 
 T = TypeVar("T")
 
 
 class SqliteDatabase(Database):
-    """See `Database`, and `transaction` for the write lock. `changed`: see `Worker`."""
+    """Runs reads in one `ConnectionThread`, and writes in another; see `Database`. `transaction` explains the write
+    lock.
+
+    `on_other_commit` is called after another connection has committed.
+    """
 
     dialect = SqliteDialect()
     log = logging.getLogger("streamfw.sqlite")
 
-    def __init__(self, settings: Settings, changed: Callable[[], None]) -> None:
+    def __init__(self, settings: Settings, on_other_commit: Callable[[], None]) -> None:
         if sqlite3.sqlite_version_info < (3, 30):  # it has no `nulls last`, and before 3.26 no `table_xinfo`
-            old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.30 or later"
+            too_old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.30 or later"
             if sqlite3.sqlite_version_info < (3, 24):  # it has no upsert
-                raise BrokerRefused(old)
-            self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", old)
-        files = Files(settings.path)
-        self._reader = Worker(settings, files)
-        self._writer = Worker(settings, files, changed)
+                raise BrokerRefused(too_old)
+            self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", too_old)
+        files = DatabaseFiles(settings.path)
+        self._reader = ConnectionThread(settings, files)
+        self._writer = ConnectionThread(settings, files, on_other_commit)
         self.write_lock = WriteLock(settings, self._writer)
 
     async def read(self, work: Work[T]) -> T:
@@ -48,33 +52,37 @@ class SqliteDatabase(Database):
 
     async def write(self, work: Work[T]) -> T:
         """See `Database.write`."""
-        await self.write_lock.take()
-        self.write_lock.leave()  # the thread keeps the order
+        await self.write_lock.take_turn()
+        self.write_lock.end_turn()  # the thread keeps the order
         return await self.write_lock.write(work)
 
-    async def renew(self, work: Work[T], meanwhile: Work[T]) -> T:
-        """See `Database.renew`."""
+    async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
+        """Renew leases with `work`; see `Database.renew`.
+
+        If a handler's transaction has the write lock, it runs `work` before it ends, and only the read `read_instead`
+        runs now.
+        """
         while (current := self.write_lock.current) is not None:
             if current.owe(work):
-                return await self.read(meanwhile)
-            await current.moved.wait()
+                return await self.read(read_instead)
+            await current.state_changed.wait()
         return await self.write_lock.write(work)
 
-    async def join(self, work: Work[T]) -> T:
-        """See `Database.join`."""
-        own = self.write_lock.of_caller()
-        if own is None:
+    async def write_or_join(self, work: Work[T]) -> T:
+        """See `Database.write_or_join`."""
+        transaction = self.write_lock.transaction_of_caller()
+        if transaction is None:
             return await self.write(work)
-        own.watch.uses += 1  # so that the rollback of a joined session does not undo it unnoticed
-        return await own.run(work)
+        transaction.watch.uses += 1  # so that the rollback of a joined session does not undo it unnoticed
+        return await transaction.run(work)
 
     def transaction(self, terms: Terms) -> SqliteTransaction:
         """See `Database.transaction`."""
         return SqliteTransaction(self.write_lock, terms)
 
-    def failure(self, error: BrokerError) -> Failure | None:
-        """See `Database.failure`."""
-        return failure(error)
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        """See `Database.classify_error`."""
+        return classify_failure(error)
 
     async def close(self) -> None:
         """See `Database.close`."""

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from streamfw.broker import Subscription
 
 
-def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a phrase."""
+def _differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
+    """Yield how SQLite differs from the usual broker, beyond the promises, as pairs of a subject and a phrase."""
     yield "processes", "any number, on one machine"
     yield "new messages", "reach other processes within 50 ms"
     if subscription.transactional and not subscription.elsewhere:

@@ -5,55 +5,64 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.leases.table import FailureType
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 from streamfw.util.printable import one_line
 
-BUSY: Final = (
+BUSY_ADVICE: Final = (
     "another transaction has been writing for longer than busy_timeout. If it is the caller's own, pass it as using=, "
     "and otherwise keep transactions short"
 )
 _DAMAGED: Final = "the file is damaged, or no SQLite database: restore it from a backup, or try `sqlite3 FILE .recover`"
-_RIGHTS: Final = "the process must be allowed to write the file and its directory"
-_TRANSIENT: Final = {
-    sqlite3.SQLITE_BUSY: BUSY,
-    sqlite3.SQLITE_LOCKED: BUSY,
-    sqlite3.SQLITE_PROTOCOL: BUSY,
+_NEEDS_RIGHTS: Final = "the process must be allowed to write the file and its directory"
+_TRANSIENT_ADVICE: Final = {
+    sqlite3.SQLITE_BUSY: BUSY_ADVICE,
+    sqlite3.SQLITE_LOCKED: BUSY_ADVICE,
+    sqlite3.SQLITE_PROTOCOL: BUSY_ADVICE,
     sqlite3.SQLITE_FULL: "free space on its disk",
     sqlite3.SQLITE_IOERR: "check its disk, and the free space there",
     sqlite3.SQLITE_NOMEM: "free memory",
     sqlite3.SQLITE_INTERRUPT: "it was cancelled",
 }
-_OF_A_ROW: Final = (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH)
-_LASTING: Final = {
-    **dict.fromkeys((0, sqlite3.SQLITE_ERROR, *_OF_A_ROW), ""),  # a value that Python cannot bind, or wrong SQL
+_ROW_ERROR_CODES: Final = (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH)
+_PERMANENT_ADVICE: Final = {
+    **dict.fromkeys((0, sqlite3.SQLITE_ERROR, *_ROW_ERROR_CODES), ""),  # a value that Python cannot bind, or wrong SQL
     sqlite3.SQLITE_CORRUPT: _DAMAGED,
     sqlite3.SQLITE_NOTADB: _DAMAGED,
-    sqlite3.SQLITE_READONLY: _RIGHTS,
-    sqlite3.SQLITE_PERM: _RIGHTS,
+    sqlite3.SQLITE_READONLY: _NEEDS_RIGHTS,
+    sqlite3.SQLITE_PERM: _NEEDS_RIGHTS,
 }
-_UNOPENED: Final = f"its directory must exist, and {_RIGHTS}"  # later, the process may just have too many open files
+# Later, the process may just have too many open files.
+_CANNOT_OPEN: Final = f"its directory must exist, and {_NEEDS_RIGHTS}"
 
 
-def code_of(error: BaseException | None) -> int:
+def result_code(error: BaseException | None) -> int:
     """Return the primary result code, or 0."""
     return int(getattr(error, "sqlite_errorcode", 0)) & 0xFF
 
 
 def translated(error: Exception, path: str) -> BrokerError:
     """Return the error of streamfw, with advice."""
-    code = code_of(error)
-    advice = _TRANSIENT.get(code) or _LASTING.get(code) or _UNOPENED * (code == sqlite3.SQLITE_CANTOPEN)
+    code = result_code(error)
+    advice = (
+        _TRANSIENT_ADVICE.get(code) or _PERMANENT_ADVICE.get(code) or _CANNOT_OPEN * (code == sqlite3.SQLITE_CANTOPEN)
+    )
     text = f"SQLite {path}: {one_line(str(error))}{f'; {advice}' if advice else ''}"
-    made = (BrokerUnavailable if code in _TRANSIENT else BrokerRefused if code in _LASTING else UnknownRefusal)(text)
-    made.__cause__ = error
-    made.of_data = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
-    return made
+    broker_error = (
+        BrokerUnavailable
+        if code in _TRANSIENT_ADVICE
+        else BrokerRefused
+        if code in _PERMANENT_ADVICE
+        else UnknownRefusal
+    )(text)
+    broker_error.__cause__ = error
+    broker_error.of_data = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
+    return broker_error
 
 
-def failure(error: BrokerError) -> Failure | None:
+def classify_failure(error: BrokerError) -> FailureType | None:
     """See `Database.failure`. A commit may be in the log although its disk has reported an error."""
-    code = code_of(error.__cause__)
-    if code in _OF_A_ROW:
+    code = result_code(error.__cause__)
+    if code in _ROW_ERROR_CODES:
         return "refused"
     return "cut" if code == sqlite3.SQLITE_IOERR else None

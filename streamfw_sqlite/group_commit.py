@@ -1,7 +1,7 @@
 """Writes that wait for the writer's thread share one commit, and so one wait for the disk.
 
-No write waits for company, and none is answered before its commit. If a group fails, it is rolled back and each of its
-writes is repeated alone, so an error reaches only the write that has caused it.
+No write waits for others to arrive, and none returns before its commit. If a group fails, it is rolled back and each of
+its writes is repeated alone, so an error reaches only the write that has caused it.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from typing import Final, NoReturn, TypeVar, cast
 from streamfw.brokerkit.sql.database import Session, Work
 
 from .session import perform
-from .worker import Worker
+from .worker import ConnectionThread
 
 T = TypeVar("T")
 COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
-_MOST: Final = 8  # writes per commit, because the first one waits for the others
+_MAX_GROUP_SIZE: Final = 8  # writes per commit, because the first one waits for the others
 
 
 class GroupCommit:
-    """Runs writes in the order of their arrival. `lock` begins a transaction with the write lock."""
+    """Runs writes in the order of their arrival. `begin_locked` begins a transaction with the write lock."""
 
-    def __init__(self, writer: Worker, lock: Callable[[sqlite3.Connection], None]) -> None:
+    def __init__(self, writer: ConnectionThread, begin_locked: Callable[[sqlite3.Connection], None]) -> None:
         self._writer = writer
-        self._lock = lock
+        self._begin_locked = begin_locked
         self._waiting: deque[Work[object]] = deque()
-        self._results: deque[object] = deque()  # of committed writes that are not answered yet
-        self._alone = 0  # how many of the waiting writes were in a group that failed
+        self._results: deque[object] = deque()  # of committed writes that have not returned yet
+        self._to_run_alone = 0  # how many of the waiting writes were in a group that failed
 
     def write(self, work: Work[T]) -> asyncio.Future[T]:
         """Queue work, and return its result after the commit. Raises `BrokerClosed`."""
@@ -40,38 +40,39 @@ class GroupCommit:
         return cast("asyncio.Future[T]", self._writer.call(self._next_result))
 
     def _next_result(self) -> object:
-        """Answer the oldest write. The thread calls this once for each."""
+        """Return the result of the oldest write. The thread calls this once for each."""
         while not self._results:
             self._commit_next()
         return self._results.popleft()
 
     def _commit_next(self) -> None:
         """Commit the next write and those that arrive meanwhile. Raises only the error of the first."""
-        most = 1 if self._alone else _MOST
-        self._alone = max(0, self._alone - 1)
+        max_size = 1 if self._to_run_alone else _MAX_GROUP_SIZE
+        self._to_run_alone = max(0, self._to_run_alone - 1)
         group = [self._waiting.popleft()]
         connection = self._writer.connection
-        self._lock(connection)
+        self._begin_locked(connection)
         results: list[object] = []
         try:
             results.append(perform(group[0], connection))
-            while self._waiting and len(group) < most and connection.in_transaction:
+            while self._waiting and len(group) < max_size and connection.in_transaction:
                 group.append(self._waiting.popleft())
                 results.append(perform(group[-1], connection))
             connection.execute(COMMIT)
         except BaseException as error:
             if len(results) < len(group):  # work may report a problem only once
-                group[-1] = partial(_fail, error)
+                group[-1] = partial(_raise_again, error)
             self._waiting.extendleft(reversed(group[1:]))
-            self._alone += len(group) - 1
+            self._to_run_alone += len(group) - 1
             connection.rollback()
             if len(group) == 1:
                 raise
             self._waiting.appendleft(group[0])
-            self._alone += 1
+            self._to_run_alone += 1
         else:
             self._results += results
 
 
-async def _fail(error: BaseException, session: Session) -> NoReturn:
+async def _raise_again(error: BaseException, session: Session) -> NoReturn:
+    """Replace a write that has failed in a group, and raise its error when it runs alone."""
     raise error

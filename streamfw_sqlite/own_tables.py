@@ -1,4 +1,8 @@
-"""Reads the facts of a service's table, and checks it."""
+"""Reads the columns and indexes of an *own table*, and checks that a subscriber can read it as a queue.
+
+An own table is a table of the user's service, described by a `QueueTable`. The result is an `OwnLayout`, from which the
+statements for that table are built.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +16,16 @@ from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import rules
-from streamfw.brokerkit.own_tables.decoding import RowBodies
-from streamfw.brokerkit.own_tables.facts import Index, Reference, TableFacts
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
+from streamfw.brokerkit.own_tables.facts import ForeignKeyFacts, IndexFacts, TableFacts
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.brokerkit.own_tables.placeholders import filled
+from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.sql.database import Session
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.errors import BrokerRefused
 
 from .columns import DeclaredColumn, column_facts
-from .errors import code_of
+from .errors import result_code
 from .session import SqliteDialect
 
 log = logging.getLogger("streamfw.sqlite")
@@ -31,12 +35,15 @@ _REFERENCES: Final = """select m.name, f.on_delete in ('NO ACTION', 'RESTRICT')
 from sqlite_master m, pragma_foreign_key_list(m.name) f where m.type = 'table' and f."table" = ? collate nocase"""
 
 
-class _Layout(OwnLayout):
-    def blame(self, error: Exception) -> str | None:
-        """A function that raises has no code of its own."""
+class _SqliteLayout(OwnLayout):
+    def row_refusal(self, error: Exception) -> str | None:
+        """Return the text of an error that a row has caused; see `OwnLayout.row_refusal`.
+
+        An SQL function that raises has no result code of its own, so it is recognized by its text.
+        """
         cause = error.__cause__ if isinstance(error, BrokerRefused) else error
-        raised = code_of(cause) == sqlite3.SQLITE_ERROR and not str(cause).startswith("no such")
-        return str(cause) if raised else super().blame(error)
+        raised = result_code(cause) == sqlite3.SQLITE_ERROR and not str(cause).startswith("no such")
+        return str(cause) if raised else super().row_refusal(error)
 
 
 def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
@@ -45,91 +52,106 @@ def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
 
 
 @contextmanager
-def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
+def _refusing_bad_sql(table: QueueTable, subject: str) -> Generator[None, None, None]:
+    """Turn an error of the service's SQL into `BrokerRefused`. `subject` names the option or step for the message."""
     try:
         yield
     except (sqlite3.OperationalError, sqlite3.ProgrammingError) as error:
-        if code_of(error) > sqlite3.SQLITE_ERROR:  # of the file, not of the service's SQL
+        if result_code(error) > sqlite3.SQLITE_ERROR:  # of the file, not of the service's SQL
             raise
-        raise BrokerRefused(f"QueueTable({table.table!r}): {what} is refused: {error}") from error
+        raise BrokerRefused(f"QueueTable({table.table!r}): {subject} is refused: {error}") from error
 
 
-async def _indexes(session: Session, name: str) -> list[Index]:
+async def _read_indexes(session: Session, name: str) -> list[IndexFacts]:
     sql = """select name, "unique" and not partial, partial from pragma_index_list(?) order by origin <> 'pk'"""
     indexes = []
     for index, unique, is_partial in await session.rows(sql, [name]):
         parts = await session.rows("select name from pragma_index_info(?) order by seqno", [index])
-        indexes.append(Index(index, bool(unique), bool(is_partial), [part[0] for part in parts]))
+        indexes.append(IndexFacts(index, bool(unique), bool(is_partial), [part[0] for part in parts]))
     return indexes
 
 
 async def read_layout(session: Session, table: QueueTable) -> OwnLayout:
-    """See `ReadLayout`."""
+    """Read the layout of a table from the catalog.
+
+    Raises `BrokerRefused` if it is missing, or its columns do not fit.
+    """
     dialect = SqliteDialect()
     name = table.table.removeprefix("main.")
-    with _tried(table, "reading"):
+    with _refusing_bad_sql(table, "reading"):
         declared = await session.rows(_COLUMNS, [name])
-        indexes = await _indexes(session, name)
+        indexes = await _read_indexes(session, name)
     _refuse(table, [] if declared else ["there is no such table in the file"])
     definitions = await session.rows(_DEFINITIONS, [name])
-    created = "".join([sql for kind, _, sql in definitions if kind == "table"])
-    key = [one[0] for one in declared if one[4]]
+    table_sql = "".join([sql for kind, _, sql in definitions if kind == "table"])
+    key = [column[0] for column in declared if column[4]]  # the columns of the primary key
+    # A primary key without an index of its own is the rowid.
     rowid = (
         key if key and not await session.rows("select 1 from pragma_index_list(?) where origin = 'pk'", [name]) else []
     )
     facts = TableFacts(
         is_view=any(kind == "view" for kind, _, _ in definitions),
-        columns={one[0]: column_facts(table, one, created, one[0] in rowid) for one in declared},
-        indexes=[Index("rowid", True, False, rowid), *indexes] if rowid else indexes,
-        references=[Reference(other, bool(forbids)) for other, forbids in await session.rows(_REFERENCES, [name])],
+        columns={column[0]: column_facts(table, column, table_sql, column[0] in rowid) for column in declared},
+        indexes=[IndexFacts("rowid", True, False, rowid), *indexes] if rowid else indexes,
+        references=[
+            ForeignKeyFacts(other, bool(forbids)) for other, forbids in await session.rows(_REFERENCES, [name])
+        ],
     )
     _refuse(table, rules.column_mistakes(table, facts))
-    indexed = "\n".join([sql for kind, _, sql in definitions if kind == "index"])
+    index_sql = "\n".join([sql for kind, _, sql in definitions if kind == "index"])
     columns = {
-        one.name: DeclaredColumn(dialect.quoted(one.name), one, created, indexed) for one in facts.columns.values()
+        column.name: DeclaredColumn(dialect.quoted(column.name), column, table_sql, index_sql)
+        for column in facts.columns.values()
     }
-    return _Layout(dialect, table, dialect.quoted(name), columns, facts)
+    return _SqliteLayout(dialect, table, dialect.quoted(name), columns, facts)
 
 
-async def subscribers_layout(session: Session, subscription: Subscription, decoder: RowBodies | None) -> OwnLayout:
-    """See `SqlConnection.layout_of`. The statements of the service are compiled."""
+async def read_subscriber_layout(
+    session: Session, subscription: Subscription, decoder: RowBodyDecoder | None
+) -> OwnLayout:
+    """Read the layout of a subscriber's table, and check it; see `SqlConnection.layout_of`.
+
+    The statements of the service are compiled, so that a mistake shows now. Warns if the claim lacks an index.
+    """
     table = subscription.source
     ordered = subscription.ordered_by is not None
     assert isinstance(table, QueueTable)
     layout = await read_layout(session, table)
     # A primary key may be null here unless it says otherwise, and no column can be altered. Claims report such a row.
-    tolerated = [rules.nullable_ids, rules.indexed_keys, rules.forbidden_deletions]
+    tolerated = [rules.require_non_null_id, rules.require_key_index, rules.require_deletable_rows]
     if not all(layout.facts.columns[name].type for name in table.ids):  # it may hold integers
-        tolerated.append(rules.growing_ids)
-    reading = rules.Reading(table, layout.facts, subscription, _index(layout, by_key=True))
+        tolerated.append(rules.require_growing_order)
+    reading = rules.TableSubscription(table, layout.facts, subscription, _create_index_sql(layout, by_key=True))
     _refuse(table, rules.subscriber_mistakes(reading, log, tolerated))
-    with _tried(table, "where=" if table.where else "its claim"):
+    with _refusing_bad_sql(table, "where=" if table.where else "its claim"):
         sql = (
-            f"explain query plan select * from {layout.sql} where {layout.wanted} order by {layout.order_for(ordered)}"
+            f"explain query plan select * from {layout.sql} where {layout.claimable} order by "
+            f"{layout.order_for(ordered)}"
         )
         plan = [step[3] for step in await session.rows(sql, layout.values)]
-    with _tried(table, "query="):
-        _refuse(table, await layout.choose_body(session, ordered, decoder))
+    with _refusing_bad_sql(table, "query="):
+        _refuse(table, await layout.prepare_body(session, ordered, decoder))
     for option in ("on_done", "on_retry", "on_dead"):
-        if (own := getattr(table, option)) is not None:
-            with _tried(table, f"{option}="):
-                await session.rows(f"explain {filled(own, lambda _: 'null')}")
-    partials = [index.name for index in layout.facts.indexes if index.partial]
-    narrowed = any(
-        re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partials) for step in plan
+        if (custom_sql := getattr(table, option)) is not None:
+            with _refusing_bad_sql(table, f"{option}="):
+                await session.rows(f"explain {fill_placeholders(custom_sql, lambda _: 'null')}")
+    partial_indexes = [index.name for index in layout.facts.indexes if index.partial]
+    is_narrowed = any(
+        re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partial_indexes)
+        for step in plan
     )
-    if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not narrowed):
-        rules.warn_of_index(table, log, _index(layout, by_key=False, ordered=ordered))
-    layout.read_again = partial(subscribers_layout, subscription=subscription, decoder=decoder)
+    if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not is_narrowed):
+        rules.warn_of_missing_index(table, log, _create_index_sql(layout, by_key=False, ordered=ordered))
+    layout.read_again = partial(read_subscriber_layout, subscription=subscription, decoder=decoder)
     return layout
 
 
-def _index(layout: OwnLayout, by_key: bool, ordered: bool = True) -> str:
+def _create_index_sql(layout: OwnLayout, by_key: bool, ordered: bool = True) -> str:
     """Return the statement for an index. Claims read rows in their order, also with an order by key."""
     table = layout.table
     roles = layout.roles
     names = rules.index_columns(table, ordered, () if by_key else [table.status])
     columns = [layout.columns[name].sql for name in names if by_key or not ordered or name != table.key]
-    unended = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles])
+    not_ended = " and ".join([roles[role].is_unset for role in ("done", "dead") if role in roles])
     name = layout.dialect.quoted(f"{table.table}_{'keys' if by_key else 'claims'}")
-    return f"create index {name} on {layout.sql} ({', '.join(columns)}){f' where {unended}' if unended else ''}"
+    return f"create index {name} on {layout.sql} ({', '.join(columns)}){f' where {not_ended}' if not_ended else ''}"

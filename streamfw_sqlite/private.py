@@ -1,4 +1,4 @@
-"""What streamfw uses of aiosqlite beyond its documents. This module does not import aiosqlite."""
+"""The private parts of aiosqlite that streamfw uses. This module does not import aiosqlite."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def is_aiosqlite(driver: object) -> bool:
     return "aiosqlite" in sys.modules and isinstance(driver, sys.modules["aiosqlite"].Connection)
 
 
-class Aiosqlite:
+class AiosqliteThread:
     """The thread of a connection of aiosqlite. `plain`: the connection of sqlite3 inside."""
 
     def __init__(self, driver: Any) -> None:
@@ -47,9 +47,9 @@ class Aiosqlite:
         queued: Awaitable[T] = type(self._driver)._execute(self._driver, function)
         return queued
 
-    def intercept(self, instead: Callable[..., Awaitable[object]]) -> None:
-        """Pass all calls of the connection and its cursors to `instead`, until `release`."""
-        self._driver._execute = instead
+    def intercept(self, replacement: Callable[..., Awaitable[object]]) -> None:
+        """Pass all calls of the connection and its cursors to `replacement`, until `release`."""
+        self._driver._execute = replacement
 
     def release(self) -> None:
         """End `intercept`."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from streamfw.contracts.store.processes import FORGOTTEN, StoredReport
+from streamfw.contracts.store.processes import REPORT_LIFETIME_SECONDS, StoredReport
 from streamfw.errors import BrokerRefused
 
 
@@ -40,16 +40,17 @@ class ReportFiles:
 
     def remove(self, process: str) -> None:
         """Remove the file of a process, and those of processes that have ended long ago."""
-        for stored in self._read():
-            if stored.process == process or stored.age > FORGOTTEN:
+        for report in self._read_all():
+            if report.process == process or report.age > REPORT_LIFETIME_SECONDS:
                 with suppress(OSError):
-                    os.unlink(self._prefix + stored.process)
+                    os.unlink(self._prefix + report.process)
 
     def read(self) -> Sequence[StoredReport]:
         """Return the complete files."""
-        return [stored for stored in self._read() if not stored.process.endswith(".new")]
+        return [stored for stored in self._read_all() if not stored.process.endswith(".new")]
 
-    def _read(self) -> Iterator[StoredReport]:
+    def _read_all(self) -> Iterator[StoredReport]:
+        """Yield all files, also those that are still being written."""
         for path in glob.glob(f"{glob.escape(self._prefix)}{'[0-9a-f]' * 16}*"):
             with suppress(OSError):  # it was removed meanwhile
                 age = time.time() - os.stat(path).st_mtime

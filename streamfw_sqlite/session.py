@@ -1,4 +1,7 @@
-"""Runs work on a connection of sqlite3, in the calling thread."""
+"""SQLite's dialect, and `perform`, which runs work on a connection of sqlite3 in the calling thread.
+
+*Work* is a coroutine function that takes a `Session`, so that MySQL can run the same code. Here it never suspends.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +13,25 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, TypeVar, cast
 
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.sql.database import Dialect, Record, Session, Work, slots
+from streamfw.brokerkit.sql.database import Dialect, ResultRow, Session, Work, qmarks
 from streamfw.brokerkit.sql.queues import text_mistake
 from streamfw.brokerkit.sql.rows import as_bytes
 from streamfw.message import Outgoing
 
-from .variables import FEWEST, within_limit
+from .variables import LOWEST_VARIABLE_LIMIT, fit_variable_limit
 
 T = TypeVar("T")
-_MOST_VARIABLES: Final = 500  # of a list that is not sent as JSON
-_PAGE: Final = 4096
-_ROOM: Final = b" " * 16  # as long as the token and the time of a lease
+_MAX_LIST_VARIABLES: Final = 500  # of a list that is not sent as JSON
+_PAGE_BYTES: Final = 4096
+_LEASE_PADDING: Final = b" " * 16  # as long as the token and the time of a lease
 
 
 class SqliteDialect(Dialect):
-    """See `Dialect`."""
+    """The SQL in which SQLite differs from other databases; see `Dialect`."""
 
     unpadding = (
-        f"headers = case when substr(headers, -{len(_ROOM)}) = x'{_ROOM.hex()}' "
-        f"then substr(headers, 1, length(headers) - {len(_ROOM)}) else headers end, "
+        f"headers = case when substr(headers, -{len(_LEASE_PADDING)}) = x'{_LEASE_PADDING.hex()}' "
+        f"then substr(headers, 1, length(headers) - {len(_LEASE_PADDING)}) else headers end, "
     )
 
     def quoted(self, name: str) -> str:
@@ -40,45 +43,51 @@ class SqliteDialect(Dialect):
         changes = ", ".join([f"{column} = excluded.{column}" for column in replaced])
         return f"on conflict ({', '.join(key)}) do {f'update set {changes}' if changes else 'nothing'}"
 
-    def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
-        """See `Dialect.not_among`. JSON has no bytes, and neither JSON nor a variable has text that is not UTF-8."""
-        broken = {one for one in values if isinstance(one, str) and text_mistake(one)}
-        if len(values) <= _MOST_VARIABLES and not broken:
-            return super().not_among(column, values)
-        raw = broken | {one for one in values if isinstance(one, bytes)}
-        others = "not in (select value from json_each(?))"
-        lists = [one for one in values if one not in raw], [as_bytes(one).hex().upper() for one in raw]
-        return f"({column} {others} and hex({column}) {others})", [json.dumps(one) for one in lists]
+    def not_in(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
+        """See `Dialect.not_in`. JSON has no bytes, and neither JSON nor a variable has text that is not UTF-8."""
+        invalid_texts = {value for value in values if isinstance(value, str) and text_mistake(value)}
+        if len(values) <= _MAX_LIST_VARIABLES and not invalid_texts:
+            return super().not_in(column, values)
+        raw = invalid_texts | {value for value in values if isinstance(value, bytes)}
+        not_in_json = "not in (select value from json_each(?))"
+        lists = [value for value in values if value not in raw], [as_bytes(value).hex().upper() for value in raw]
+        return f"({column} {not_in_json} and hex({column}) {not_in_json})", [json.dumps(items) for items in lists]
 
     def stored_headers(self, message: Outgoing) -> bytes | None:
-        """See `Dialect.stored_headers`. SQLite writes a whole row again if an update changes its size, and otherwise
-        only the pages that differ. So spaces after the JSON keep the room for the lease of a large message."""
-        headers = header_column.encode(message.headers)
-        return headers if len(message.body) < _PAGE else (headers or b"{}") + _ROOM
+        """See `Dialect.stored_headers`.
 
-    async def blob_starts(
+        SQLite writes a whole row again if an update changes its size, and otherwise only the pages that differ. So
+        spaces after the JSON reserve the space for the lease of a large message.
+        """
+        headers = header_column.encode(message.headers)
+        return headers if len(message.body) < _PAGE_BYTES else (headers or b"{}") + _LEASE_PADDING
+
+    async def read_blob_prefixes(
         self, session: Session, table: str, column: str, ids: Sequence[bytes], size: int
-    ) -> Sequence[Record]:
-        """See `Dialect.blob_starts`. ``substr`` would load each whole value, which ``typeof`` and a handle do not."""
-        assert isinstance(session, _Session)
-        sql = f"select id, rowid from {table} where id in ({slots(ids)}) and typeof({column}) = 'blob'"
+    ) -> Sequence[ResultRow]:
+        """See `Dialect.read_blob_prefixes`.
+
+        ``substr`` would load each whole value, which ``typeof`` and a handle do not.
+        """
+        assert isinstance(session, _SqliteSession)
+        sql = f"select id, rowid from {table} where id in ({qmarks(ids)}) and typeof({column}) = 'blob'"
         await session.run("savepoint streamfw_blobs")  # one snapshot, because a rowid may be used again
         try:
             return [(id, session.blob_start(table, column, rowid, size)) for id, rowid in await session.rows(sql, ids)]
         finally:
             await session.run("release streamfw_blobs")
 
-    def refusal(self, error: Exception) -> str | None:
-        """See `Dialect.refusal`."""
+    def row_refusal(self, error: Exception) -> str | None:
+        """See `Dialect.row_refusal`."""
         refuses = isinstance(error, sqlite3.IntegrityError | OverflowError | UnicodeEncodeError)
         return str(error) if refuses else None
 
-    def lacks_name(self, error: Exception) -> bool:
-        """See `Dialect.lacks_name`."""
+    def is_missing_name(self, error: Exception) -> bool:
+        """See `Dialect.is_missing_name`."""
         return isinstance(error, sqlite3.OperationalError) and str(error).startswith("no such column")
 
 
-class _Session:
+class _SqliteSession:
     """See `Session`. No method suspends. The connection may be the caller's, with its own kind of rows."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -86,29 +95,29 @@ class _Session:
         self._cursor = connection.cursor()
         self._cursor.row_factory = None
 
-    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
-        if len(values) > FEWEST:
-            sql, values = within_limit(self._connection, sql, values)
+    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[ResultRow]:
+        if len(values) > LOWEST_VARIABLE_LIMIT:
+            sql, values = fit_variable_limit(self._connection, sql, values)
         try:
             return self._cursor.execute(sql, values).fetchall()
         except sqlite3.OperationalError as error:
             if not str(error).startswith("Could not decode"):
                 raise
-        usual = self._connection.text_factory  # one row with text that is not UTF-8 must not stop the others
+        text_factory = self._connection.text_factory  # one row with text that is not UTF-8 must not stop the others
         self._connection.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")
         try:
             return self._cursor.execute(sql, values).fetchall()
         finally:
-            self._connection.text_factory = usual
+            self._connection.text_factory = text_factory
 
-    async def named(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
+    async def named_rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
         rows = await self.rows(sql, values)
         names = [column[0] for column in self._cursor.description]
         return [dict(zip(names, row, strict=True)) for row in rows]
 
     async def run(self, sql: str, values: Sequence[object] = ()) -> int:
-        if len(values) > FEWEST:
-            sql, values = within_limit(self._connection, sql, values)
+        if len(values) > LOWEST_VARIABLE_LIMIT:
+            sql, values = fit_variable_limit(self._connection, sql, values)
         try:
             self._cursor.execute(sql, values).fetchall()
         except sqlite3.IntegrityError as error:
@@ -119,7 +128,7 @@ class _Session:
             raise ended from error
         return self._cursor.rowcount
 
-    async def many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
+    async def run_many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
         if rows:
             self._cursor.executemany(sql, rows)
 
@@ -133,16 +142,16 @@ class _Session:
 
 def perform(work: Work[T], connection: sqlite3.Connection) -> T:
     """Run work to its end. Raises the errors of sqlite3."""
-    running = work(_Session(connection))
+    coroutine = work(_SqliteSession(connection))
     try:
-        running.send(None)
-    except StopIteration as end:
-        return cast(T, end.value)
-    running.close()
+        coroutine.send(None)
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    coroutine.close()
     raise RuntimeError("work has awaited something other than its session")
 
 
-def is_file(connection: sqlite3.Connection, path: str) -> bool:
+def is_connected_to(connection: sqlite3.Connection, path: str) -> bool:
     """Return whether the main database of a connection is this file."""
     main = perform(lambda session: session.rows("pragma database_list"), connection)[0][2]
     return bool(main) and (main == path or os.path.realpath(main) == os.path.realpath(path))

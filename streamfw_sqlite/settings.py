@@ -7,20 +7,24 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 from urllib.parse import unquote
 
-from streamfw.brokerkit.leases.rows import LONGEST, SHORTEST
+from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
 
 DRIVERS: Final = ("pysqlite", "aiosqlite")
 Synchronous: TypeAlias = Literal["full", "normal"]
-_RANGES: Final = {"lease": (SHORTEST, LONGEST), "busy_timeout": (0.1, 3600), "max_body": (1, 512 * 1024 * 1024)}
+_RANGES: Final = {
+    "lease": (MIN_LEASE_SECONDS, MAX_LEASE_SECONDS),
+    "busy_timeout": (0.1, 3600),
+    "max_body": (1, 512 * 1024 * 1024),
+}
 _PRAGMAS: Final = (
     "pragma foreign_keys = on",
     "pragma fullfsync = on",  # on macOS, a plain fsync leaves the data in the drive's cache
     f"pragma journal_size_limit = {64 * 1024 * 1024}",  # otherwise the log never shrinks
 )
-_FORM: Final = "write sqlite:///relative/path.db or sqlite:////absolute/path.db"
+_URL_HINT: Final = "write sqlite:///relative/path.db or sqlite:////absolute/path.db"
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
@@ -44,19 +48,19 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
 _OPTIONS: Final = OptionReader(Settings, hidden=("path",))
 
 
-def parsed(url: str, options: Mapping[str, object]) -> Settings:
+def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options, which win over its query unless they are None. Raises `ValueError`."""
     scheme, colon, rest = clean_url(url).partition("://")
-    place, _, query = rest.partition("?")
-    path = unquote(place[1:])
-    refuse(_url_mistakes(scheme if colon else "", place, path))
+    location, _, query = rest.partition("?")
+    path = unquote(location[1:])
+    refuse(_url_mistakes(scheme if colon else "", location, path))
     return Settings(path=os.path.abspath(os.path.expanduser(path)), **_OPTIONS.query(query) | _OPTIONS.given(options))
 
 
-def _url_mistakes(scheme: str, place: str, path: str) -> Iterable[str]:
-    if scheme not in ("sqlite", *(f"sqlite+{driver}" for driver in DRIVERS)) or place[:1] not in ("", "/"):
-        yield f"url: SQLite has no host or user: {_FORM}"
+def _url_mistakes(scheme: str, location: str, path: str) -> Iterable[str]:
+    if scheme not in ("sqlite", *(f"sqlite+{driver}" for driver in DRIVERS)) or location[:1] not in ("", "/"):
+        yield f"url: SQLite has no host or user: {_URL_HINT}"
     elif path in ("", ":memory:"):
-        yield f"url: names no file: {_FORM}, or use memory://"
+        yield f"url: names no file: {_URL_HINT}, or use memory://"
     elif path.startswith("file:") or "\0" in path:
-        yield f"url: a plain path is needed: {_FORM}"
+        yield f"url: a plain path is needed: {_URL_HINT}"

@@ -5,11 +5,12 @@ Theory of operation
     in the event loop, so no thread is blocked by its own process. A write that the handler itself would wait for is
     refused at once.
 
-    While a handler has the write lock, no process can claim anything. So a renewal only reads, and its write is *owed*.
-    The transaction pays before it gives up the lock: with its commit, or after a rollback to its first savepoint.
+    While a handler has the write lock, no process can claim anything. So a renewal of leases only reads, and its write
+    is *owed*. The transaction makes that write before it gives up the lock: with its commit, or after a rollback to its
+    first savepoint.
 
-    Other programs wait for the lock with SQLite's busy handler, which looks only every 100 ms. So while the lock is
-    hardly ever free, all processes leave it alone for longer than that, after each full second of their common clock.
+    Other programs wait for the lock with SQLite's busy handler, which checks only every 100 ms. So while the lock is
+    hardly ever free, all processes leave it free for longer than that, after each full second of their common clock.
 
     One thread at a time may touch a connection. A statement holds the connection's mutex, and its callbacks need the
     GIL. Much of sqlite3 waits for that mutex while it holds the GIL, so a second thread would freeze the process.
@@ -31,30 +32,30 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar
 from streamfw.brokerkit.sql.database import Work
 from streamfw.contracts.store.sql import Loan
 from streamfw.contracts.store.transactions import Terms
-from streamfw.contracts.store.watch import StatementWatch, ended_within
+from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.unit_of_work import current_unit, surrounding_unit
 from streamfw.util.cancellation import to_its_end
 from streamfw.vocabulary.parameters import UnitConnection
 
-from .errors import BUSY, code_of
+from .errors import BUSY_ADVICE, result_code
 from .group_commit import COMMIT, GroupCommit
-from .private import Aiosqlite, is_aiosqlite
-from .session import is_file, perform
+from .private import AiosqliteThread, is_aiosqlite
+from .session import is_connected_to, perform
 from .settings import Settings
-from .worker import Worker
+from .worker import ConnectionThread
 
 T = TypeVar("T")
 Values: TypeAlias = Sequence[object] | Mapping[str, object]
-_LONG: Final = 0.02  # seconds with the lock, after which other processes get a chance to take it
-_ITSELF: Final = (
+_LONG_TRANSACTION: Final = 0.02  # seconds with the lock, after which other processes get a chance to take it
+_WAITS_FOR_ITSELF: Final = (
     "a transactional handler has the only write lock, so it cannot wait for a write outside of its transaction, such "
     "as a request, or a publish through another broker on this file: do that in after_commit, or in a handler without "
     "transactional="
 )
-_BRIEF: Final = 0.003  # seconds with the lock that leave enough gaps by themselves
-_GAP: Final = 0.11
-_NOT_YOURS: Final = (
+_BRIEF_TRANSACTION: Final = 0.003  # seconds with the lock that leave enough gaps by themselves
+_GAP_SECONDS: Final = 0.11  # for which the lock is left free: longer than the 100 ms of SQLite's busy handler
+_COMMIT_FORBIDDEN: Final = (
     "streamfw ends the transaction of a message: a handler must not use commit(), rollback(), executescript() or "
     "`with connection`; put what may fail inside a savepoint"
 )
@@ -63,74 +64,80 @@ _NOT_YOURS: Final = (
 class WriteLock:
     """The write lock within one process. `current`: the transaction whose turn it is."""
 
-    def __init__(self, settings: Settings, writer: Worker) -> None:
+    def __init__(self, settings: Settings, writer: ConnectionThread) -> None:
         self.settings = settings
         self.writer = writer
-        self.file = os.path.realpath(settings.path)
+        self.file = os.path.realpath(settings.path)  # the path without symbolic links
         self.current: SqliteTransaction | None = None
-        self._lock = asyncio.Lock()
-        self._commits = GroupCommit(writer, self.lock)
-        self._since = time.time()
-        self._busy = 0.0
-        self.guarded: sqlite3.Connection | None = None  # in a handler
-        self._authorized: sqlite3.Connection | None = None
+        self._turn_lock = asyncio.Lock()  # held during a turn
+        self._commits = GroupCommit(writer, self.lock_file)
+        self._period_start = time.time()  # of the time over which `_busy_seconds` is counted
+        self._busy_seconds = 0.0  # spent with the lock, or waiting for it
+        self.guarded: sqlite3.Connection | None = None  # the connection that a handler has now, and that may not commit
+        self._authorized: sqlite3.Connection | None = None  # our own connection, once it has the authorizer
 
-    def guard(self, driver: sqlite3.Connection, own: bool) -> None:
-        """Refuse commits while it is `guarded`. Setting an authorizer discards the prepared statements."""
+    def guard(self, driver: sqlite3.Connection, is_own: bool) -> None:
+        """Refuse commits on a connection while it is `guarded`.
+
+        Setting an authorizer discards the prepared statements, so our own connection (`is_own`) keeps it.
+        """
         if driver is not self._authorized:
             driver.set_authorizer(self.authorize)
-            self._authorized = driver if own else self._authorized
+            self._authorized = driver if is_own else self._authorized
         self.guarded = driver
 
-    def authorize(self, action: int, what: str | None, *_: object) -> int:
+    def authorize(self, action: int, operation: str | None, *_: object) -> int:
         """See ``sqlite3.Connection.set_authorizer``."""
-        commits = action == sqlite3.SQLITE_TRANSACTION and what == "COMMIT"
+        commits = action == sqlite3.SQLITE_TRANSACTION and operation == "COMMIT"
         return sqlite3.SQLITE_DENY if commits and self.guarded is not None else sqlite3.SQLITE_OK
 
-    def lock(self, driver: sqlite3.Connection) -> None:
-        """Take the write lock, in the writer's thread. Django has begun, but without the lock."""
-        began = time.monotonic()
-        self.writer.insist(
+    def lock_file(self, driver: sqlite3.Connection) -> None:
+        """Take SQLite's write lock, in the writer's thread. Django has begun its transaction, but without the lock.
+
+        After each full second, leave a gap for other programs if the lock was in use for more than half of the time.
+        """
+        started_at = time.monotonic()
+        self.writer.execute_when_free(
             driver, "update streamfw_format set id = id where 0" if driver.in_transaction else "begin immediate"
         )
-        self.note_busy(time.monotonic() - began)
-        if int(now := time.time()) != int(self._since):
-            crowded = self._busy > abs(now - self._since) / 2 > _GAP
-            self._since = now
-            self._busy = 0.0
-            if crowded:
+        self.record_busy(time.monotonic() - started_at)
+        if int(now := time.time()) != int(self._period_start):
+            is_contended = self._busy_seconds > abs(now - self._period_start) / 2 > _GAP_SECONDS
+            self._period_start = now
+            self._busy_seconds = 0.0
+            if is_contended:
                 driver.execute(COMMIT)
-                time.sleep(_GAP)
-                self.writer.insist(driver, "begin immediate")
+                time.sleep(_GAP_SECONDS)
+                self.writer.execute_when_free(driver, "begin immediate")
 
-    def note_busy(self, seconds: float) -> None:
-        """Note a time in which this process had the lock, or waited for it."""
-        self._busy += seconds if seconds > _BRIEF else 0.0
+    def record_busy(self, seconds: float) -> None:
+        """Record a time in which this process had the lock, or waited for it."""
+        self._busy_seconds += seconds if seconds > _BRIEF_TRANSACTION else 0.0
 
-    def of_caller(self) -> SqliteTransaction | None:
+    def transaction_of_caller(self) -> SqliteTransaction | None:
         """Return the current transaction if the calling task is its handler."""
         return self.current if self.current and getattr(current_unit(), "open", None) is self.current else None
 
     def waits_for_itself(self) -> str | None:
         """Return why the calling task cannot get a turn, or None."""
-        own = getattr(surrounding_unit(), "open", None)  # perhaps of another broker on this file
-        locks = isinstance(own, SqliteTransaction) and own.locks(self.file)
-        return f"SQLite {self.settings.path}: {_ITSELF}" if locks else None
+        transaction = getattr(surrounding_unit(), "open", None)  # perhaps of another broker on this file
+        has_lock = isinstance(transaction, SqliteTransaction) and transaction.holds_write_lock(self.file)
+        return f"SQLite {self.settings.path}: {_WAITS_FOR_ITSELF}" if has_lock else None
 
-    async def take(self, limited: bool = True) -> None:
-        """Wait for a turn. Raises `BrokerError`. `limited`: at most for `busy_timeout`."""
-        if why := self.waits_for_itself():
-            raise BrokerRefused(why)
+    async def take_turn(self, has_timeout: bool = True) -> None:
+        """Wait for a turn. Raises `BrokerError`. `has_timeout`: at most for `busy_timeout`."""
+        if reason := self.waits_for_itself():
+            raise BrokerRefused(reason)
         try:
-            async with asyncio.timeout(self.settings.busy_timeout if limited and self.current else None):
-                await self._lock.acquire()
+            async with asyncio.timeout(self.settings.busy_timeout if has_timeout and self.current else None):
+                await self._turn_lock.acquire()
         except TimeoutError:
-            raise BrokerUnavailable(f"SQLite {self.settings.path}: database is locked; {BUSY}") from None
+            raise BrokerUnavailable(f"SQLite {self.settings.path}: database is locked; {BUSY_ADVICE}") from None
 
-    def leave(self) -> None:
+    def end_turn(self) -> None:
         """End a turn."""
         self.current = None
-        self._lock.release()
+        self._turn_lock.release()
 
     def write(self, work: Work[T]) -> asyncio.Future[T]:
         """Queue work outside of a handler's transaction, while there is no `current` one."""
@@ -138,132 +145,139 @@ class WriteLock:
 
 
 class SqliteTransaction:
-    """See `OpenTransaction`. `moved` is set when it has begun or ended."""
+    """The transaction of one handler, on the writer's connection or on that of an ORM; see `OpenTransaction`."""
 
     def __init__(self, write_lock: WriteLock, terms: Terms) -> None:
         self.write_lock = write_lock
         self._writer = write_lock.writer
-        self._lender = terms.lender
-        self.connection: object = HandlerConnection(self)
-        self.loan: Loan | None = None
-        self.watch = StatementWatch()
-        self.moved = asyncio.Event()
-        self._driver: sqlite3.Connection | None = None
-        self._aiosqlite: Aiosqlite | None = None
-        self._owed: list[Work[object]] = []
-        self._active = False
-        self._committed = False
-        self._ended = False
-        self._calls: set[threading.Event] = set()  # queued or running, also after their cancellation
-        self._began = 0.0
+        self._lender = terms.lender  # the ORM, if it supplies the connection
+        self.connection: object = HandlerConnection(self)  # what the handler gets
+        self.loan: Loan | None = None  # the ORM's connection, while it is in use here
+        self.watch = StatementWatch()  # tracks the handler's statements
+        self.state_changed = asyncio.Event()  # set when the transaction has begun or ended
+        self._driver: sqlite3.Connection | None = None  # the connection that has the transaction
+        self._aiosqlite: AiosqliteThread | None = None  # only if the ORM's driver is aiosqlite
+        self._owed_writes: list[Work[object]] = []  # see `owe`
+        self._is_active = False  # whether it has the lock, and accepts owed writes
+        self._is_committed = False  # whether the handler's writes are committed
+        self._has_ended = False  # as the last call has left it; see `was_ended`
+        # A cancellation flag for each call that is queued or running, also after its cancellation.
+        self._calls: set[threading.Event] = set()
+        self._began_at = 0.0  # in monotonic time, or 0
 
-    def locks(self, file: str) -> bool:
+    def holds_write_lock(self, file: str) -> bool:
         """Return whether it has its turn on this file."""
         return self.write_lock.current is self and self.write_lock.file == file
 
     def owe(self, work: Work[object]) -> bool:
         """Promise to run work before the lock is given up. Return False if this transaction does not have it."""
-        if self._active:
-            self._owed.append(work)
-        return self._active
+        if self._is_active:
+            self._owed_writes.append(work)
+        return self._is_active
 
-    def _move(self) -> None:
-        self.moved.set()
-        self.moved = asyncio.Event()
+    def _notify_state_change(self) -> None:
+        self.state_changed.set()
+        self.state_changed = asyncio.Event()
 
     async def begin(self, first: Work[None] | None) -> None:
         """See `OpenTransaction.begin`."""
-        await self.write_lock.take(limited=False)
+        await self.write_lock.take_turn(has_timeout=False)
         self.write_lock.current = self
         if self._lender is not None:
             await self._writer.call(lambda: None)  # earlier writes come first, because an ORM may take the lock at once
             self.loan = await self._lender.lend(None)
             self.watch = self.loan.watch
         self.watch.is_open = lambda: not self.was_ended()
-        thread = Aiosqlite(self.loan.driver) if self.loan is not None and is_aiosqlite(self.loan.driver) else None
+        thread = AiosqliteThread(self.loan.driver) if self.loan is not None and is_aiosqlite(self.loan.driver) else None
         await self._writer.call(lambda: self._begin(first, thread))
         if thread is not None:
             self._aiosqlite = thread
-            thread.intercept(self._call_of_aiosqlite)
-        self._active = True
-        self._began = time.monotonic()
-        self._move()
+            thread.intercept(self._intercept_aiosqlite)
+        self._is_active = True
+        self._began_at = time.monotonic()
+        self._notify_state_change()
 
-    def _begin(self, first: Work[None] | None, thread: Aiosqlite | None) -> None:
+    def _begin(self, first: Work[None] | None, thread: AiosqliteThread | None) -> None:
+        """Take the lock, run `first`, and set the savepoint to which a failed handler is rolled back. Blocks."""
         driver = self._writer.connection
         if self.loan is not None:
             lent = thread.plain if thread else self.loan.driver
             path = self.write_lock.settings.path
-            if not isinstance(lent, sqlite3.Connection) or not is_file(lent, path):
+            if not isinstance(lent, sqlite3.Connection) or not is_connected_to(lent, path):
                 raise BrokerRefused(f"SQLite {path}: the ORM uses another database: give both the same file")
             driver = lent
         self._driver = driver
-        self.write_lock.lock(driver)
+        self.write_lock.lock_file(driver)
         if first is not None:
             perform(first, driver)
         driver.execute("savepoint streamfw")
-        self.write_lock.guard(driver, own=self.loan is None)
+        self.write_lock.guard(driver, is_own=self.loan is None)
 
-    def explained(self, error: Exception) -> BrokerError | None:
-        """See `OpenTransaction.explained`."""
-        denied = not isinstance(error, BrokerError) and code_of(error.__cause__ or error) == sqlite3.SQLITE_AUTH
-        return BrokerRefused(_NOT_YOURS) if denied else None
+    def cause_of(self, error: Exception) -> BrokerError | None:
+        """See `OpenTransaction.cause_of`."""
+        denied = not isinstance(error, BrokerError) and result_code(error.__cause__ or error) == sqlite3.SQLITE_AUTH
+        return BrokerRefused(_COMMIT_FORBIDDEN) if denied else None
 
     def was_ended(self) -> bool:
         """See `OpenTransaction.was_ended`. SQLite also ends one by itself, for example on a full disk.
 
-        The answer is that of the last call. Only the connection of a blocking ORM is asked, while no thread uses it.
+        The result is that of the last call. Only the connection of a blocking ORM is checked, while no thread uses it.
         """
         driver = self._driver
         if driver is None:
             return True
         if self.loan is not None and self._aiosqlite is None and not self._calls and not self.watch.running:
-            self._ended = not driver.in_transaction
-        return self._ended
+            self._has_ended = not driver.in_transaction
+        return self._has_ended
 
-    def _open(self) -> sqlite3.Connection:
+    def _require_open(self) -> sqlite3.Connection:
         if self._driver is None or not self._driver.in_transaction:
-            raise ended_within()
+            raise ended_in_handler_error()
         return self._driver
 
-    def _in_turn(self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
+    def _queue_call(self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
         """Queue a call behind the handler's statements. Those of aiosqlite run in a thread of its own."""
-        lent = self._aiosqlite
-        if lent is None or not lent.is_running:
+        thread = self._aiosqlite
+        if thread is None or not thread.is_running:
             return self._writer.call(function, translate)
-        return lent.call_directly(partial(self._writer.translating, function) if translate else function)
+        return thread.call_directly(partial(self._writer.call_translating, function) if translate else function)
 
-    async def _call_of_aiosqlite(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
-        """Takes each call of aiosqlite. SQLAlchemy does not report every call, such as the fetches of a stream. And a
-        statement may be queued behind one that ends the transaction."""
+    async def _intercept_aiosqlite(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
+        """Run a call of aiosqlite, and refuse a statement after the transaction's end.
+
+        SQLAlchemy does not report every call, such as the fetches of a stream. And a statement may be queued behind one
+        that ends the transaction.
+        """
 
         def run() -> T:
             if getattr(function, "__name__", "").lstrip("_").startswith("execute"):
-                self._open()
+                self._require_open()
             return function(*args, **kwargs)
 
-        return await self._interruptible(run, translate=False)
+        return await self._call_interruptibly(run, translate=False)
 
     async def call(self, function: Callable[[sqlite3.Connection], T], translate: bool = False) -> T:
         """Call a function with the open connection, in its thread. A cancellation interrupts its statement."""
-        return await self._interruptible(lambda: function(self._open()), translate)
+        return await self._call_interruptibly(lambda: function(self._require_open()), translate)
 
-    async def _interruptible(self, function: Callable[[], T], translate: bool) -> T:
+    async def _call_interruptibly(self, function: Callable[[], T], translate: bool) -> T:
+        """Queue a call whose statement is interrupted if the caller is cancelled."""
         cancelled = threading.Event()
 
         def run() -> T:
             driver = self._driver
             try:
                 if driver is not None:
+                    # Checked after every 100,000 instructions of SQLite.
                     driver.set_progress_handler(cancelled.is_set, 100_000)
                 return function()
             finally:
-                self._ended = driver is None or not _after_call(driver)
+                self._has_ended = driver is None or not _after_call(driver)
                 self._calls.discard(cancelled)
 
         self._calls.add(cancelled)
         try:
-            return await self._in_turn(run, translate)
+            return await self._queue_call(run, translate)
         except asyncio.CancelledError:
             cancelled.set()
             raise
@@ -274,38 +288,42 @@ class SqliteTransaction:
 
     async def commit(self, last: Work[None] | None) -> None:
         """See `OpenTransaction.commit`."""
-        self._active = False
+        self._is_active = False
         self.watch.end()
-        await self._in_turn(lambda: self._commit(last))
+        await self._queue_call(lambda: self._commit(last))
 
     def _commit(self, last: Work[None] | None) -> None:
-        driver = self._open()
+        driver = self._require_open()
         self.write_lock.guarded = None
         if self.loan is not None:  # it is gone if the driver has begun another transaction
             driver.execute("release streamfw")
-        for work in (*self._owed, *filter(None, [last])):
+        for work in (*self._owed_writes, *filter(None, [last])):
             perform(work, driver)
-        self._end(driver, COMMIT)
+        self._end_transaction(driver, COMMIT)
         self._driver = None
-        self._committed = True
-        self._owed = []
+        self._is_committed = True
+        self._owed_writes = []
 
     def _roll_back(self) -> None:
+        """Roll back. If writes are owed, undo only the handler's part, and commit those writes."""
         driver = self._driver
         self.write_lock.guarded = None
         try:
-            if driver is not None and self._owed and driver.in_transaction:
+            if driver is not None and self._owed_writes and driver.in_transaction:
                 driver.execute("rollback to streamfw")
                 self._commit(None)
                 driver = None
         finally:
             self._driver = None
-            self._committed = False
+            self._is_committed = False
             if driver is not None:
-                self._end(driver, "rollback")
+                self._end_transaction(driver, "rollback")
 
-    def _end(self, driver: sqlite3.Connection, sql: str) -> None:
-        """With ``autocommit=True`` the driver's methods do nothing, and with False they need an open transaction."""
+    def _end_transaction(self, driver: sqlite3.Connection, sql: str) -> None:
+        """End the transaction with `sql`, and leave the connection as its owner expects it.
+
+        With ``autocommit=True`` the driver's methods do nothing, and with False they need an open transaction.
+        """
         if driver.in_transaction:
             driver.execute(sql)
         if self.loan is not None:
@@ -317,35 +335,35 @@ class SqliteTransaction:
         """See `OpenTransaction.close`."""
         if self.write_lock.current is not self:
             return
-        self._active = False
+        self._is_active = False
         self.watch.end()
-        self.write_lock.note_busy(time.monotonic() - self._began if self._began else 0.0)
-        if self._committed and self.loan is None and time.monotonic() - self._began < _LONG:
-            self._leave()
+        self.write_lock.record_busy(time.monotonic() - self._began_at if self._began_at else 0.0)
+        if self._is_committed and self.loan is None and time.monotonic() - self._began_at < _LONG_TRANSACTION:
+            self._end_turn()
         else:
             await to_its_end(self._close())
 
     async def _close(self) -> None:
         try:
-            if not self._committed:
+            if not self._is_committed:
                 with suppress(BrokerError):
-                    await self._in_turn(self._roll_back)
-            for work in self._owed:  # SQLite or the ORM had ended the transaction
+                    await self._queue_call(self._roll_back)
+            for work in self._owed_writes:  # SQLite or the ORM had ended the transaction
                 with suppress(BrokerError):  # the next renewal reports it
                     await self.write_lock.write(work)
-            if self._began and time.monotonic() - self._began >= _LONG:
-                await asyncio.sleep(0.003)
+            if self._began_at and time.monotonic() - self._began_at >= _LONG_TRANSACTION:
+                await asyncio.sleep(0.003)  # other processes get a chance to take the lock
         finally:
-            self._leave()
+            self._end_turn()
             if self._aiosqlite is not None:
                 self._aiosqlite.release()
                 self._aiosqlite = None
             if self.loan is not None:  # its hooks may publish
-                await self.loan.close(self._committed)
+                await self.loan.close(self._is_committed)
 
-    def _leave(self) -> None:
-        self.write_lock.leave()
-        self._move()
+    def _end_turn(self) -> None:
+        self.write_lock.end_turn()
+        self._notify_state_change()
 
 
 class HandlerConnection:
@@ -363,11 +381,11 @@ class HandlerConnection:
             cursor.fetchall()
             return cursor.rowcount
 
-        return await self._watched(run, sql)
+        return await self._call_watched(run, sql)
 
     async def executemany(self, sql: str, rows: Iterable[Values]) -> int:
         """Execute a statement for each row of values."""
-        return await self._watched(lambda driver: driver.executemany(sql, rows).rowcount)
+        return await self._call_watched(lambda driver: driver.executemany(sql, rows).rowcount)
 
     async def fetch(self, sql: str, values: Values = ()) -> list[sqlite3.Row]:
         """Return the rows of a statement."""
@@ -377,14 +395,14 @@ class HandlerConnection:
             cursor.row_factory = sqlite3.Row
             return cursor.execute(sql, values).fetchall()
 
-        return await self._watched(run, sql)
+        return await self._call_watched(run, sql)
 
     async def call(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Call a blocking function with the connection of sqlite3, in its thread. It cannot end the transaction:
         that raises `BrokerRefused`. Its ``row_factory`` and ``text_factory`` last until it returns."""
-        return await self._watched(lambda driver: _guarded(function, driver, self._transaction.write_lock))
+        return await self._call_watched(lambda driver: _call_guarded(function, driver, self._transaction.write_lock))
 
-    async def _watched(self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
+    async def _call_watched(self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
         with self._transaction.watch.statement(sql):
             return await self._transaction.call(function)
 
@@ -398,16 +416,19 @@ def _after_call(driver: sqlite3.Connection) -> bool:
     return driver.in_transaction
 
 
-def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock) -> T:
-    """Call a function of the service. After a commit of its own, each retry would repeat its writes."""
+def _call_guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock) -> T:
+    """Call a function of the service, and refuse it any end of the transaction.
+
+    After a commit of its own, each retry would repeat its writes.
+    """
     factories = driver.row_factory, driver.text_factory
     driver.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else 0)
     try:
         return function(driver)
     except sqlite3.DatabaseError as error:
-        if code_of(error) != sqlite3.SQLITE_AUTH:
+        if result_code(error) != sqlite3.SQLITE_AUTH:
             raise
-        raise BrokerRefused(_NOT_YOURS) from error
+        raise BrokerRefused(_COMMIT_FORBIDDEN) from error
     except StopIteration as error:  # a future cannot carry it, so the handler would wait for ever
         raise RuntimeError("the function raised StopIteration") from error
     finally:

@@ -1,4 +1,4 @@
-"""A thread with one connection to the file."""
+"""A thread with one connection to the SQLite file. `SqliteDatabase` has one for reads, and one for writes."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from streamfw.errors import BrokerClosed, BrokerRefused
 
-from .errors import code_of, translated
+from .errors import result_code, translated
 from .settings import Settings
 
 T = TypeVar("T")
 _Job: TypeAlias = tuple[Callable[[], object], asyncio.Future[Any], asyncio.AbstractEventLoop]
-WATCH: Final = 0.05  # seconds between two looks for commits of other connections
+WATCH_INTERVAL: Final = 0.05  # seconds between two checks for commits of other connections
 
 
-class Files:
-    """The database and its log, as the first connection has found them. What is written to removed ones is lost."""
+class DatabaseFiles:
+    """Notices if the database or its log is removed or replaced, because writes to a removed file are lost."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._inodes = dict[str, int]()
 
-    def note(self) -> None:
-        """Remember them. The log lasts while a connection that has read is open."""
+    def record_inodes(self) -> None:
+        """Remember the files that the first connection has found.
+
+        The log lasts while a connection that has read is open.
+        """
         paths = self._path, f"{os.path.realpath(self._path)}-wal"
         self._inodes = self._inodes or {path: _inode(path) for path in paths}
 
@@ -42,39 +45,41 @@ class Files:
                 raise BrokerRefused(f"SQLite {path}: the file was removed or replaced: stop the app before you do that")
 
 
-class Worker:
+class ConnectionThread:
     """Calls functions one after another. Only they may use `connection` and the other blocking methods.
 
-    `changed` is called in the event loop after another connection has committed.
+    `on_other_commit` is called in the event loop after another connection has committed.
     """
 
-    def __init__(self, settings: Settings, files: Files, changed: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, settings: Settings, files: DatabaseFiles, on_other_commit: Callable[[], None] | None = None
+    ) -> None:
         self._settings = settings
         self._files = files
-        self._changed = changed
-        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
-        self._ended: asyncio.Future[None] | None = None
+        self._on_other_commit = on_other_commit  # only the writer has it
+        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()  # None ends the thread
+        self._thread_ended: asyncio.Future[None] | None = None  # None until the first call starts the thread
         self._connection: sqlite3.Connection | None = None
-        self._version = 0
-        self._closed = False
+        self._data_version = 0  # it changes with each commit of another connection
+        self._is_closed = False
 
     def call(self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
         """Queue a call. It also runs if the future is cancelled. `translate`: errors of sqlite3 become ours."""
         self.require_open()
         loop = asyncio.get_running_loop()
-        if self._ended is None:
-            self._ended = loop.create_future()
-            threading.Thread(target=self._serve, args=[self._ended], name="streamfw sqlite", daemon=True).start()
+        if self._thread_ended is None:
+            self._thread_ended = loop.create_future()
+            threading.Thread(target=self._serve, args=[self._thread_ended], name="streamfw sqlite", daemon=True).start()
         future: asyncio.Future[T] = loop.create_future()
-        self._jobs.put(((lambda: self.translating(function)) if translate else function, future, loop))
+        self._jobs.put(((lambda: self.call_translating(function)) if translate else function, future, loop))
         return future
 
     def require_open(self) -> None:
         """Raise `BrokerClosed` after `close`."""
-        if self._closed:
+        if self._is_closed:
             raise BrokerClosed(f"the connection to SQLite {self._settings.path} was closed")
 
-    def translating(self, function: Callable[[], T]) -> T:
+    def call_translating(self, function: Callable[[], T]) -> T:
         """Call a function in this thread. Errors of sqlite3 become ours."""
         try:
             return function()
@@ -82,89 +87,95 @@ class Worker:
             raise translated(error, self._settings.path) from error
 
     def _serve(self, ended: asyncio.Future[None]) -> None:
-        tell = ended.get_loop().call_soon_threadsafe
-        look_at = 0.0
+        call_in_loop = ended.get_loop().call_soon_threadsafe
+        check_at = 0.0
         with suppress(RuntimeError):  # the event loop was closed
             try:
                 while self._serve_one():
-                    if self._changed is not None and time.monotonic() >= look_at:
-                        look_at = time.monotonic() + WATCH / 2
+                    if self._on_other_commit is not None and time.monotonic() >= check_at:
+                        check_at = time.monotonic() + WATCH_INTERVAL / 2
                         if self._has_changed():
-                            tell(self._changed)
+                            call_in_loop(self._on_other_commit)
             finally:
                 if self._connection is not None:
                     self._connection.close()
-            tell(_answer, ended, None, None)
+            call_in_loop(_resolve_future, ended, None, None)
 
     def _serve_one(self) -> bool:
+        """Run the next queued call, if one arrives in time. Return False when the thread has to end."""
         try:
-            job = self._jobs.get(timeout=WATCH if self._changed else None)
+            job = self._jobs.get(timeout=WATCH_INTERVAL if self._on_other_commit else None)
         except queue.Empty:
             return True
         if job is None:
             return False
-        # The answer goes to the loop of the caller. If another loop set the future, the caller would not wake up.
+        # The result goes to the loop of the caller. If another loop set the future, the caller would not wake up.
         function, future, loop = job
         try:
             try:
                 result = function()
             except BaseException as error:
-                loop.call_soon_threadsafe(_answer, future, None, error)
+                loop.call_soon_threadsafe(_resolve_future, future, None, error)
             else:
-                loop.call_soon_threadsafe(_answer, future, result, None)
+                loop.call_soon_threadsafe(_resolve_future, future, result, None)
         except RuntimeError:  # that loop was closed
-            if self._ended is None or self._ended.get_loop() is loop:
+            if self._thread_ended is None or self._thread_ended.get_loop() is loop:
                 raise
         return True
 
     def _has_changed(self) -> bool:
-        before = self._version
+        before = self._data_version
         if self._connection is not None:
             with suppress(sqlite3.Error):  # the next claim reports it
-                self._version = self._connection.execute("pragma data_version").fetchall()[0][0]
-        return self._version != before
+                self._data_version = self._connection.execute("pragma data_version").fetchall()[0][0]
+        return self._data_version != before
 
     @property
     def connection(self) -> sqlite3.Connection:
-        """The connection, opened on first use. Raises `BrokerRefused`; see `Files`."""
+        """The connection, opened on first use. Raises `BrokerRefused`; see `DatabaseFiles`."""
         self._files.check()
         if self._connection is None:
             self._connection = self._open()
-            self._files.note()
+            self._files.record_inodes()
         return self._connection
 
     def _open(self) -> sqlite3.Connection:
-        waits = 0 if self._changed else self._settings.busy_timeout  # the writer uses `insist`
-        connection = sqlite3.connect(self._settings.path, timeout=waits, isolation_level=None, cached_statements=256)
+        # The writer uses `execute_when_free`.
+        busy_timeout = 0 if self._on_other_commit else self._settings.busy_timeout
+        connection = sqlite3.connect(
+            self._settings.path, timeout=busy_timeout, isolation_level=None, cached_statements=256
+        )
         try:
-            mode = self.insist(connection, "pragma journal_mode = wal")[0][0]
+            mode = self.execute_when_free(connection, "pragma journal_mode = wal")[0][0]
             if mode != "wal":
                 raise BrokerRefused(f"SQLite {self._settings.path}: WAL mode is not available: use a local disk")
             for sql in (*self._settings.pragmas, "pragma schema_version"):  # a read opens the log
-                self.insist(connection, sql)
+                self.execute_when_free(connection, sql)
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def insist(self, connection: sqlite3.Connection, sql: str) -> list[Any]:
-        """Execute a statement that needs the write lock. SQLite's own pauses grow to 100 ms, in which a busy process
-        takes the lock again and again."""
-        until = time.monotonic() + self._settings.busy_timeout
+    def execute_when_free(self, connection: sqlite3.Connection, sql: str) -> list[Any]:
+        """Execute a statement that needs the write lock, and retry every 0.5 to 2 ms until ``busy_timeout``.
+
+        SQLite's own delays grow to 100 ms, in which a busy process takes the lock again and again.
+        """
+        deadline = time.monotonic() + self._settings.busy_timeout
         while True:
             try:
                 return connection.execute(sql).fetchall()
             except sqlite3.OperationalError as error:
-                if code_of(error) != sqlite3.SQLITE_BUSY or self._closed or time.monotonic() > until:
+                if result_code(error) != sqlite3.SQLITE_BUSY or self._is_closed or time.monotonic() > deadline:
                     raise
             time.sleep(random.uniform(0.0005, 0.002))
 
     async def close(self) -> None:
         """Finish the queued calls without waiting for locks, and close the connection."""
-        self._closed = True
+        self._is_closed = True
         self._jobs.put(None)
-        if self._ended is not None:
-            await asyncio.wait([self._ended], timeout=5)
+        if self._thread_ended is not None:
+            await asyncio.wait([self._thread_ended], timeout=5)
 
 
 def _inode(path: str) -> int:
@@ -174,7 +185,7 @@ def _inode(path: str) -> int:
         return -1
 
 
-def _answer(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+def _resolve_future(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     if future.done():
         return
     if error is None:

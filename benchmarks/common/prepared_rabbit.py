@@ -23,7 +23,7 @@ from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.fast_channel import FastConnection, FastSocketFactory
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume.seats import Seats
+from streamfw_rabbit.consume.seats import ChannelAllocator
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 
@@ -103,7 +103,7 @@ class _Library(SimpleNamespace):
 
 
 class _Connected(FastConnection):
-    def library_channel(self, number: int, confirms: bool = False, kind: object = None) -> Any:
+    def new_library_channel(self, number: int, confirms: bool = False, kind: object = None) -> Any:
         return _Library(number=number, socket=self.writer.transport)
 
     @asynccontextmanager
@@ -142,7 +142,7 @@ class _Connection(RabbitConnection):
         consumers = _Socket(deliveries)
         self.consuming, self.publishing = _Supervisor(consumers), _Supervisor(_Socket([]))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
-        self._seats = Seats(self.consuming)
+        self._channel_allocator = ChannelAllocator(self.consuming)
 
 
 class PreparedRabbit(RabbitBroker):

@@ -34,14 +34,14 @@ class PreparedConsumer(GroupConsumer):
     are emptied in order, as aiokafka does. It counts the calls that returned something, and the commits."""
 
     _closed = True  # for aiokafka, which warns of one that was not closed
-    generation, coordinated, beating = 1, True, True
+    generation, is_coordinating, is_heartbeating = 1, True, True
 
     def __init__(self, partitions: Collection[TopicPartition], take: Take) -> None:
         self.partitions, self._take = partitions, take
         self.calls = self.commits = 0
         self._client = SimpleNamespace(send=None)  # the source wraps `send` to check fetches, and none is sent
         self._interrupted = asyncio.Event()
-        self.assignment_asked_at = time.monotonic()
+        self.assignment_requested_at = time.monotonic()
 
     async def getmany(
         self, *partitions: TopicPartition, timeout_ms: int = 0, max_records: int | None = None
@@ -49,7 +49,7 @@ class PreparedConsumer(GroupConsumer):
         found, left = {}, max_records or 500
         for tp in partitions or self.partitions:
             if left and tp in self.partitions and (some := self._take(tp, left)):
-                found[tp] = self.make(tp, some)
+                found[tp] = self.convert_records(tp, some)
                 left -= len(some)
         if found:
             self.calls += 1
@@ -61,13 +61,13 @@ class PreparedConsumer(GroupConsumer):
                 pass
         return found
 
-    def expect(self, records: bool) -> None: ...
+    def adjust_fetch_wait(self, expects_records: bool) -> None: ...
 
     def interrupt(self) -> None:
         self._interrupted.set()
 
     async def commit_once(
-        self, offsets: Mapping[TopicPartition, int], seconds: float, facts: Mapping[TopicPartition, str] | None = None
+        self, offsets: Mapping[TopicPartition, int], seconds: float, texts: Mapping[TopicPartition, str] | None = None
     ) -> None:
         self.commits += 1
 
@@ -78,13 +78,13 @@ class PreparedConsumer(GroupConsumer):
 
     def seek(self, tp: TopicPartition, offset: int) -> None: ...
 
-    def read_to(self, tp: TopicPartition) -> None: ...
+    def next_offset(self, tp: TopicPartition) -> None: ...
 
-    def stay_polled(self) -> None: ...
+    def mark_polled(self) -> None: ...
 
-    def tell_assignor(self, generation: int) -> None: ...
+    def set_assignor_generation(self, generation: int) -> None: ...
 
-    async def end(self, seconds: float) -> None: ...
+    async def leave_and_close(self, seconds: float) -> None: ...
 
 
 class _Opening(GroupJoiner):
@@ -93,7 +93,7 @@ class _Opening(GroupJoiner):
         self._prepared = consumer
 
     async def join(self) -> Membership:
-        membership = Membership(self._prepared, self.subscription, self.settings, first=self._first)
+        membership = Membership(self._prepared, self.subscription, self.settings, start_offsets=self._start_offsets)
         await membership.take_over(self._prepared.partitions)
         return membership
 

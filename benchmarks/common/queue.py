@@ -14,7 +14,7 @@ import msgspec
 from streamfw.message import NO_HEADERS, Outgoing
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.consume.statements import Statements
-from streamfw_postgres.sessions.settings import OURS, open_session
+from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS, initialize_session
 from tests.services.postgres import NEWEST, OwnPostgres, own, run_directory
 
 __all__ = [
@@ -127,7 +127,7 @@ class Queue:
         """A connection with the session settings that the broker uses."""
         made = await asyncpg.connect(self.dsn)
         try:
-            await open_session(made, OURS)
+            await initialize_session(made, OWN_SESSION_SETTINGS)
             yield made
         finally:
             await made.close()

@@ -21,10 +21,10 @@ from benchmarks.harness import Case, Headline, Run, Sample, Scenario
 from benchmarks.harness.tables import ratio
 from benchmarks.peers import ruststream
 from streamfw.brokerkit.leases.rows import new_token
-from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
+from streamfw.brokerkit.sql.standard_rows import _NEXT_RECOVERED, StandardRows
 from streamfw_mysql import MySqlBroker, QueueTable, migrate
 from streamfw_mysql.dialect import MySqlDialect
-from streamfw_mysql.session import NOW
+from streamfw_mysql.session import NOW_MICROSECONDS
 from streamfw_mysql.settings import Form
 from tests.services import mysql, postgres
 
@@ -126,7 +126,7 @@ class Table(Backlog):
             table = f"{self.name} force index (primary)"
             with tally.window:
                 while tally.count < tally.rows:
-                    ((now,),) = await fetch(f"start transaction; select {NOW}")
+                    ((now,),) = await fetch(f"start transaction; select {NOW_MICROSECONDS}")
                     choice, columns, ready, lease, fence = self._statements(now)
                     ids = ",".join([str(row[0]) for row in await fetch(f"{choice} limit {CLAIM}")])
                     claimed = await fetch(
@@ -145,10 +145,12 @@ class Table(Backlog):
             fence = f"leased_until = '{time + timedelta(seconds=LEASE)}'"
             columns = f"case when length(payload) <= {MAX_BODY} then payload end, id"
             return f"select id from {OWN} where {ready} order by id", columns, ready, fence, fence
-        due = MySqlDialect().null_range("due")
+        due = MySqlDialect().is_null_range("due")
         ready = f"consumer = 1 and {due} and (leased_until is null or leased_until <= {now})"
         fence = f"token = {new_token()}"
-        lease = f"{MySqlDialect.unpadding}recovered = {_RECOVERED}, leased_until = {now + int(LEASE * 1e6)}, {fence}"
+        lease = (
+            f"{MySqlDialect.unpadding}recovered = {_NEXT_RECOVERED}, leased_until = {now + int(LEASE * 1e6)}, {fence}"
+        )
         lease += ", attempts = attempts + 1"
         choice = f"select id from {STANDARD} force index ({STANDARD}_next) where {ready} order by due, priority, id"
-        return choice, StandardRows._selected.replace("?", str(MAX_BODY)), ready, lease, fence
+        return choice, StandardRows._select_list.replace("?", str(MAX_BODY)), ready, lease, fence

@@ -21,8 +21,8 @@ from benchmarks.peers import ruststream
 from streamfw import App
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import new_token
-from streamfw.brokerkit.sql.database import slots
-from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
+from streamfw.brokerkit.sql.database import qmarks
+from streamfw.brokerkit.sql.standard_rows import _NEXT_RECOVERED, StandardRows
 from streamfw_sqlite import QueueTable, SqliteBroker
 from streamfw_sqlite.session import SqliteDialect
 
@@ -62,21 +62,21 @@ class HandLoop:
         """Return the next rows. Each begins with its body, and ends with its id."""
         if finished:
             self.db.execute("begin immediate")
-            sql = f"delete from {self._table} where id in ({slots(finished)}) and {self._fence[0]} = ?"
+            sql = f"delete from {self._table} where id in ({qmarks(finished)}) and {self._fence[0]} = ?"
             self.db.execute(sql, [*(row[-1] for row in finished), self._fence[1]])
             self.db.execute("commit")
         self.db.execute("begin immediate")
         rows, changes, values = self._own() if self._table == OWN.table else self._standard()
-        sql = f"update {self._table} set {changes} where id in ({slots(rows)})"
+        sql = f"update {self._table} set {changes} where id in ({qmarks(rows)})"
         self.db.execute(sql, [*values, *(row[-1] for row in rows)])
         self.db.execute("commit")
         return rows
 
     def _standard(self) -> tuple[list[Any], str, list[object]]:
         now, self._fence = time.time_ns() // 1000, ("token", new_token())
-        sql = f"select {StandardRows._selected} from streamfw_message where consumer = 2 and due is null "
+        sql = f"select {StandardRows._select_list} from streamfw_message where consumer = 2 and due is null "
         sql += "and (leased_until is null or leased_until <= ?) order by priority, id limit ?"
-        changes = f"{SqliteDialect.unpadding}recovered = {_RECOVERED}, leased_until = ?, token = ?"
+        changes = f"{SqliteDialect.unpadding}recovered = {_NEXT_RECOVERED}, leased_until = ?, token = ?"
         changes += ", attempts = attempts + 1"
         rows = self.db.execute(sql, [MAX_BODY, now, CLAIM]).fetchall()
         return rows, changes, [now + LEASE * 10**6, self._fence[1]]

@@ -1,4 +1,4 @@
-"""Warnings about a built app that only the framework around it can give."""
+"""A registry of functions that warn about a built app, for integrations such as Django's, which know more about it."""
 
 from __future__ import annotations
 
@@ -9,4 +9,4 @@ from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built import Built
 
 ADVISERS: Final[set[Callable[[Built, Settings], Iterable[str]]]] = set()
-"""Each returns warnings for `App.likely_mistakes`. An integration adds its own."""
+"""Each function returns warnings for `App.likely_mistakes`. An integration adds its own."""

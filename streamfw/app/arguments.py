@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from streamfw.broker import Broker
 from streamfw.component import Component
-from streamfw.config.reading import PREFIX, read
+from streamfw.config.reading import ENV_PREFIX, read
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.placement import offload_mistakes
 from streamfw.engine.assembly.resources.brokers import origins_of
@@ -20,10 +20,10 @@ from streamfw.errors import ConfigError
 from streamfw.util.conversions import name_text, url_text
 
 T = TypeVar("T")
-_of_apps: Final[WeakValueDictionary[int, Arguments]] = WeakValueDictionary()
+_ARGUMENTS_OF_ALL_APPS: Final[WeakValueDictionary[int, AppArguments]] = WeakValueDictionary()  # by `id`
 
 
-class Arguments:
+class AppArguments:
     """The arguments of an app that need a check. `overrides` has those that replace a setting, by the setting's name.
 
     A wrong argument raises nothing here. It is listed in `mistakes`, as its name and a text, and the build reports it
@@ -40,26 +40,29 @@ class Arguments:
     ) -> None:
         self._overrides = overrides
         self.mistakes: list[tuple[str, str]] = list(offload_mistakes(overrides))
-        given: object = brokers or {}
-        if not isinstance(given, Mapping):
-            self.mistakes.append(("brokers", f'names and their URLs, {{"default": ..}}, not {type(given).__name__}'))
-            given = {}
+        broker_urls: object = brokers or {}
+        if not isinstance(broker_urls, Mapping):
+            self.mistakes.append(
+                ("brokers", f'names and their URLs, {{"default": ..}}, not {type(broker_urls).__name__}')
+            )
+            broker_urls = {}
         if overrides.get("name") == "":
             self.mistakes.append(("name", "the name of an app is not empty"))
-        self.brokers: dict[str, str | Broker] = {name_text(name): url_text(url) for name, url in given.items()}
+        self.brokers: dict[str, str | Broker] = {name_text(name): url_text(url) for name, url in broker_urls.items()}
         if broker is not None:
             if "default" in self.brokers:
                 self.mistakes.append(("broker", "is the broker 'default', which brokers= names too"))
             self.brokers["default"] = url_text(broker)
-        self.publishers = self._listed("publishers", publishers)
-        self.components = self._listed("components", components)
-        _of_apps[id(self)] = self
+        self.publishers = self._as_list("publishers", publishers)
+        self.components = self._as_list("components", components)
+        _ARGUMENTS_OF_ALL_APPS[id(self)] = self
 
-    def _listed(self, option: str, values: Iterable[T]) -> list[T]:
-        given: object = values
-        if isinstance(given, Iterable) and not isinstance(given, str):
+    def _as_list(self, option: str, values: Iterable[T]) -> list[T]:
+        """Return the values of an option as a list. If they are no collection, record a mistake and return none."""
+        unchecked: object = values
+        if isinstance(unchecked, Iterable) and not isinstance(unchecked, str):
             return list(values)
-        self.mistakes.append((option, f"a list is needed, not {type(given).__name__}: write {option}=[..]"))
+        self.mistakes.append((option, f"a list is needed, not {type(unchecked).__name__}: write {option}=[..]"))
         return []
 
     def read_settings(self, config: str | Path | None) -> tuple[Settings, list[ConfigError]]:
@@ -70,26 +73,34 @@ class Arguments:
         return settings, errors
 
     def ignored_variables(self, settings: Settings, origins: Mapping[str, str]) -> Iterator[str]:
-        """Yield a warning for each variable with a broker's URL that every app of this process overrides. `origins`
-        has the brokers of `App.use`, which overrides on purpose. So does a test."""
-        if _under_pytest():
+        """Yield a warning for each environment variable with a broker's URL that every app of this process overrides.
+
+        `origins` has the brokers of `App.use`. That method overrides on purpose, and so does a test, so neither gets a
+        warning.
+        """
+        if _is_under_pytest():
             return
-        apps = [app for reference in _of_apps.valuerefs() if (app := reference())]  # a thread may add one meanwhile
+        # A thread may add one meanwhile.
+        all_arguments = [arguments for reference in _ARGUMENTS_OF_ALL_APPS.valuerefs() if (arguments := reference())]
         for name, variable in origins_of(settings, origins).items():
             url = settings.brokers.get(name, {}).get("url")
-            if url and variable.startswith(PREFIX) and not any(app._uses(name, url) for app in apps):
+            if (
+                url
+                and variable.startswith(ENV_PREFIX)
+                and not any(arguments._uses_configured_url(name, url) for arguments in all_arguments)
+            ):
                 yield (
                     f"{variable} is ignored, because the code gives broker {name!r} another URL. To use the variable, "
                     "remove that broker from App(..). Messages that wait on it do not move"
                 )
 
-    def _uses(self, name: str, url: str) -> bool:
+    def _uses_configured_url(self, name: str, url: str) -> bool:
         """Return whether the app uses the configured `url` of a broker. Its code may pass it on, with more options."""
-        given = [str(getattr(broker, "url", broker)) for broker in self.brokers.values()]
-        is_passed_on = any(one == url or one.startswith((f"{url}?", f"{url}&")) for one in given)
+        urls_in_code = [str(getattr(broker, "url", broker)) for broker in self.brokers.values()]
+        is_passed_on = any(own_url == url or own_url.startswith((f"{url}?", f"{url}&")) for own_url in urls_in_code)
         return is_passed_on or name not in self.brokers
 
 
-def _under_pytest() -> bool:
+def _is_under_pytest() -> bool:
     """Return whether a test runs in this process. A program that a test starts inherits only the variable."""
     return "pytest" in sys.modules and "PYTEST_CURRENT_TEST" in os.environ

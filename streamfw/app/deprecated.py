@@ -11,14 +11,14 @@ from streamfw.deprecated.members import C
 from streamfw.deprecated.removed import Injector
 
 
-def released_app(cls: C) -> C:
-    """Add ``inject``, ``built``, ``inboxes`` and ``pumps`` to the app."""
+def with_deprecated_members(cls: C) -> C:
+    """Add the deprecated members ``inject``, ``built``, ``inboxes`` and ``pumps`` to the class `App`."""
 
     def inject(self: Any, injector: Injector | Component) -> None:
         warn("App.inject", "App(components=[..]) or App.add_component")
         self.add_component(as_component(injector))
 
-    def view(name: str, read: Callable[[Any], object]) -> None:
+    def add_property(name: str, read: Callable[[Any], object]) -> None:
         def get(self: object) -> object:
             warn(f"App.{name}", "App.snapshot()")
             return read(self)
@@ -26,9 +26,9 @@ def released_app(cls: C) -> C:
         setattr(cls, name, property(get))
 
     cast(Any, cls).inject = inject
-    view("built", lambda app: app._built)
-    view("inboxes", lambda app: list(app._current.inboxes.values()) if app._current else [])
-    view("pumps", lambda app: app._current.pumps if app._current else [])
+    add_property("built", lambda app: app._built)
+    add_property("inboxes", lambda app: list(app._current_run.inboxes.values()) if app._current_run else [])
+    add_property("pumps", lambda app: app._current_run.pumps if app._current_run else [])
     return cls
 
 

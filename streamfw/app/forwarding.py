@@ -10,34 +10,44 @@ from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 
-async def forwarded(
+async def forward_messages(
     build: Callable[[], Built],
     path_of: Callable[[str], PublishPath],
     messages: Sequence[Outgoing],
     *,
     broker: str,
     ordered: bool,
-    is_own: Callable[[int], bool] = lambda place: True,
+    is_own: Callable[[int], bool] = lambda index: True,
 ) -> list[PublishError | None]:
-    """See `App.forward`. `is_own` tells by place whether a message is this app's. No other goes into its tables."""
+    """Publish prepared messages as `App.forward` describes, and return one result per message.
+
+    `is_own` gets the index of a message, and returns whether it is this app's. Only those go into its tables.
+    """
     path = path_of(broker)
     tables = build().tables
     if not tables.moved or not messages:
         return await path.forward(messages, ordered)
     # A process that does not know a table, or where it is, has stored its rows for the default broker.
-    homes = [tables.broker_of(broker, one.name) for one in messages]
-    homes = [home if home == broker or is_own(place) else broker for place, home in enumerate(homes)]
-    answers: dict[str, Iterator[PublishError | None]] = {}
-    for home in dict.fromkeys(homes):
-        some = [one for one, own in zip(messages, homes, strict=True) if own == home]
-        answers[home] = iter(await path_of(home).forward(some, ordered))
-    return [next(answers[home]) for home in homes]
+    destinations = [tables.broker_of(broker, message.name) for message in messages]
+    destinations = [
+        destination if destination == broker or is_own(index) else broker
+        for index, destination in enumerate(destinations)
+    ]
+    results: dict[str, Iterator[PublishError | None]] = {}
+    for destination in dict.fromkeys(destinations):
+        batch = [
+            message
+            for message, its_destination in zip(messages, destinations, strict=True)
+            if its_destination == destination
+        ]
+        results[destination] = iter(await path_of(destination).forward(batch, ordered))
+    return [next(results[destination]) for destination in destinations]
 
 
-def log_refusals(path: PublishPath, messages: Sequence[Outgoing], answers: Sequence[PublishError | None]) -> None:
-    """Log the errors among the answers of `forwarded`."""
+def log_refusals(path: PublishPath, messages: Sequence[Outgoing], results: Sequence[PublishError | None]) -> None:
+    """Log the errors among the results of `forward_messages`."""
     by_name: dict[str, list[PublishError | None]] = {}
-    for message, answer in zip(messages, answers, strict=True):
-        by_name.setdefault(message.name, []).append(answer)
-    for name, some in by_name.items():
-        path.refusals.note("forward", name, some)
+    for message, result in zip(messages, results, strict=True):
+        by_name.setdefault(message.name, []).append(result)
+    for name, results_of_name in by_name.items():
+        path.refusals.log_errors("forward", name, results_of_name)

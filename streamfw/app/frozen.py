@@ -1,4 +1,4 @@
-"""Names the tasks of a process in which C code keeps the GIL.
+"""Logs which of Django's tasks were running when C code keeps the GIL and so freezes the process.
 
 No thread of such a process can log. So it writes its running tasks and the time into shared memory, and a small
 process, the *observer*, reports when that text stops changing. The observer ends when its input is closed.
@@ -22,9 +22,9 @@ from streamfw.engine.runtime.offload.task_calls import TASK_CALLS
 from streamfw.observe.logs import logs_json
 
 logger = logging.getLogger("streamfw")
-_SIZE: Final = 1024  # bytes
-_boards: Final[list[mmap.mmap]] = []
-_OBSERVER: Final = """\
+_BUFFER_BYTES: Final = 1024
+_shared_buffers: Final[list[mmap.mmap]] = []  # has one entry while the observer runs, and otherwise none
+_OBSERVER_SCRIPT: Final = """\
 import json, mmap, os, select, sys, time
 worker, as_json = map(int, sys.argv[1:])
 board, last, seconds = mmap.mmap(1, 0), b"", 0
@@ -43,36 +43,40 @@ while not select.select([0], [], [], 1)[0] and os.getppid() == worker:
 """
 
 
-def show_tasks() -> None:
-    """Tell the observer which tasks run in threads. Call it before a task begins."""
-    for board in _boards:
+def publish_running_tasks() -> None:
+    """Write the time and the tasks that run in threads into the shared memory. Call it before a task starts."""
+    for buffer in _shared_buffers:
         paths = {call.path for call in list(TASK_CALLS.values()) if not call.in_child}
-        board[:] = f"{time.monotonic_ns()} {', '.join(paths)}".encode()[:_SIZE].ljust(_SIZE)
+        buffer[:] = f"{time.monotonic_ns()} {', '.join(paths)}".encode()[:_BUFFER_BYTES].ljust(_BUFFER_BYTES)
 
 
 @contextmanager
-def observed() -> Iterator[None]:
-    """Run the observer. Not for Windows."""
+def run_observer() -> Iterator[None]:
+    """Run the observer during the context. Not for Windows."""
     with ExitStack() as stack:
         try:
-            _start(stack)
+            _start_observer(stack)
         except OSError as error:
             logger.warning("a task that keeps the GIL will not be logged, because its observer cannot start: %s", error)
         yield
 
 
-def _start(stack: ExitStack) -> None:
-    command = [sys.executable, "-I", "-S", "-c", _OBSERVER, str(os.getpid()), str(int(logs_json()))]
+def _start_observer(stack: ExitStack) -> None:
+    """Start the observer and the heartbeat thread.
+
+    The observer's standard output is the file that both processes map.
+    """
+    command = [sys.executable, "-I", "-S", "-c", _OBSERVER_SCRIPT, str(os.getpid()), str(int(logs_json()))]
     with tempfile.TemporaryFile(buffering=0) as file:
-        file.write(b" " * _SIZE)
-        _boards.append(mmap.mmap(file.fileno(), _SIZE))
-        stack.callback(_boards.clear)
+        file.write(b" " * _BUFFER_BYTES)
+        _shared_buffers.append(mmap.mmap(file.fileno(), _BUFFER_BYTES))
+        stack.callback(_shared_buffers.clear)
         observer = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, process_group=0))
     stack.callback(observer.kill)  # a fork of a task may keep its input open
-    threading.Thread(target=_keep_showing, name="streamfw-alive", daemon=True).start()
+    threading.Thread(target=_send_heartbeats, name="streamfw-alive", daemon=True).start()
 
 
-def _keep_showing() -> None:
-    while _boards:
-        show_tasks()
+def _send_heartbeats() -> None:
+    while _shared_buffers:
+        publish_running_tasks()
         time.sleep(0.5)

@@ -13,7 +13,7 @@ import msgspec
 
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.built import Built, BuiltSubscriber, LeftOut
+from streamfw.engine.assembly.built import Built, BuiltSubscriber, OmittedSubscriber
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -29,34 +29,48 @@ class Group(msgspec.Struct, frozen=True):
 
 
 async def create_groups(built: Built, connected: Mapping[str, Connection]) -> list[Group]:
-    """See `App.create_groups`. It connects to the brokers that are needed and are not among the `connected` ones."""
+    """Create the group of each subscriber, as `App.create_groups` describes.
+
+    `connected` has the open connections. Other brokers are connected for this call, if they are needed.
+    """
     connections = dict(connected)
-    found: list[Group] = []
+    groups: list[Group] = []
     async with AsyncExitStack() as stack:
-        for one in _subscribers(built):
-            why = one.unusable if isinstance(one, LeftOut) else None
-            if why is None:
-                if one.broker not in connections:
-                    connections[one.broker] = await stack.enter_async_context(built.brokers[one.broker].connect())
-                why = await create_group(built, one, connections[one.broker])
-            found.append(Group(one.broker, one.subscription.name, one.subscription.group, why))
+        for subscriber in _all_subscribers(built):
+            skip_reason = subscriber.unusable if isinstance(subscriber, OmittedSubscriber) else None
+            if skip_reason is None:
+                if subscriber.broker not in connections:
+                    connections[subscriber.broker] = await stack.enter_async_context(
+                        built.brokers[subscriber.broker].connect()
+                    )
+                skip_reason = await create_group(built, subscriber, connections[subscriber.broker])
+            groups.append(
+                Group(subscriber.broker, subscriber.subscription.name, subscriber.subscription.group, skip_reason)
+            )
     for model in built.models():
-        why = "each subscription of a template creates its group"
-        found.append(Group(model.broker, model.subscription.name, model.subscription.group, why))
-    return found
+        skip_reason = "each subscription of a template creates its group"
+        groups.append(Group(model.broker, model.subscription.name, model.subscription.group, skip_reason))
+    return groups
 
 
-async def create_group(built: Built, subscriber: BuiltSubscriber | LeftOut, connection: Connection) -> str | None:
-    """Create the group of one subscriber. See `Connection.create_group`."""
+async def create_group(
+    built: Built, subscriber: BuiltSubscriber | OmittedSubscriber, connection: Connection
+) -> str | None:
+    """Create the group of one subscriber. Return why it has none, or None if it exists now."""
     if is_broadcast(subscriber.subscription.name):
         return "a broadcast has no group"
-    return await connection.create_group(subscriber.subscription, _usable_at(subscriber.broker, built))
+    return await connection.create_group(subscriber.subscription, _usable_subscriptions_at(subscriber.broker, built))
 
 
-def _subscribers(built: Built) -> list[BuiltSubscriber | LeftOut]:
+def _all_subscribers(built: Built) -> list[BuiltSubscriber | OmittedSubscriber]:
+    """Return the subscribers that are not from templates, including those that this process does not run."""
     return [*built.fixed(), *built.left_out]
 
 
-def _usable_at(broker: str, built: Built) -> list[Subscription]:
-    own = [one.subscription for one in built.subscribers if one.broker == broker]
-    return own + [one.subscription for one in built.left_out if one.broker == broker and one.unusable is None]
+def _usable_subscriptions_at(broker: str, built: Built) -> list[Subscription]:
+    running = [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == broker]
+    return running + [
+        subscriber.subscription
+        for subscriber in built.left_out
+        if subscriber.broker == broker and subscriber.unusable is None
+    ]

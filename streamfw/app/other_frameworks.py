@@ -5,9 +5,10 @@ from __future__ import annotations
 from types import FrameType
 from typing import Final
 
-from .wrong_starts import NO_WEB_APP
+from .wrong_starts import NOT_A_WEB_APP
 
-_REMEDIES: Final = {
+# Methods that the apps of FastStream, Celery or Taskiq have, and that `App` lacks. A key may have several names.
+_REMEDIES_BY_METHOD: Final = {
     "include_router": "give routers to the app, as in App(ship, billing)",
     "on_startup after_startup on_shutdown after_shutdown on_event": (
         "write an `async def` with one `yield` between the start and the end, and give it as App(.., lifespan=..)"
@@ -25,12 +26,15 @@ _REMEDIES: Final = {
 }
 
 
-def missing_attribute(app: object, name: str, caller: FrameType) -> object:
-    """Raise the error for an attribute that `app` lacks, with a remedy if there is one. `caller` has asked for it."""
-    # uvicorn looks at `__call__` while it loads its application. It would ignore an AttributeError, and then listen.
+def raise_missing_attribute(app: object, name: str, caller: FrameType) -> object:
+    """Raise the error for an attribute that `app` lacks, with a remedy if there is one.
+
+    `caller` is the frame that reads it.
+    """
+    # uvicorn reads `__call__` while it loads its application. It would ignore an AttributeError, and then listen.
     if name == "__call__" and caller.f_globals.get("__name__") == "uvicorn.config":
-        raise RuntimeError(NO_WEB_APP)
-    for names, remedy in _REMEDIES.items():
+        raise RuntimeError(NOT_A_WEB_APP)
+    for names, remedy in _REMEDIES_BY_METHOD.items():
         if name in names.split() and not hasattr(type(app), name):
             raise AttributeError(f"an App has no attribute {name!r}: {remedy}")
     # The ordinary lookup raises Python's own error again, or that of a property which has failed.

@@ -1,4 +1,7 @@
-"""Closes and opens the sources of a running app, as the stored pauses demand that `pause_watch` has read."""
+"""Closes and reopens the sources of a running app when ``streamfw pause`` or ``resume`` changes their groups.
+
+Such a pause is stored in a database (see `pausing`), where `PausePoller` polls for it.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +12,23 @@ from typing import Protocol
 
 from streamfw.broker import Connection
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, Pause, supervisor_of
+from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import Pump
 from streamfw.errors import BrokerError
 
 from . import pausing
-from .pause_watch import PauseWatch
+from .pause_watch import PausePoller
 
 logger = logging.getLogger("streamfw")
 
 
-class _Run(Protocol):
+class _PausableRun(Protocol):
     """The part of `AppRun` that a pause acts on."""
 
     connections: dict[str, Connection]
     pumps: list[Pump]
-    resuming: asyncio.Lock
+    resume_lock: asyncio.Lock
     started: bool
 
     @property
@@ -35,75 +38,95 @@ class _Run(Protocol):
 
     def close_sources(self, subscribers: list[BuiltSubscriber]) -> None: ...
 
-    async def reopen(self, one: BuiltSubscriber) -> None: ...
+    async def reopen(self, subscriber: BuiltSubscriber) -> None: ...
 
     def failed(self, error: BaseException) -> None: ...
 
 
 class PauseFollower:
-    """Acts on each reading of its `watch`."""
+    """Pauses and resumes subscribers after each reading of its `poller`."""
 
-    def __init__(self, built: Built, run: _Run) -> None:
+    def __init__(self, built: Built, run: _PausableRun) -> None:
         self._run = run
-        self.watch = PauseWatch(built, run.connection, self._follow, self._is_idle)
+        self.poller = PausePoller(built, run.connection, self._apply_stored_pause, self._is_idle)
         self._tasks = supervisor_of(run).child()
-        self._finishing: dict[int, asyncio.Task[None]] = {}  # by the `id` of a subscriber
+        # Tasks of `_close_after_handlers`, by the `id` of a subscriber.
+        self._closing_tasks: dict[int, asyncio.Task[None]] = {}
 
     async def close(self) -> None:
         """Stop following the pauses."""
         await self._tasks.close()
 
-    def forget(self, one: BuiltSubscriber) -> None:
+    def forget(self, subscriber: BuiltSubscriber) -> None:
         """Stop following the pause of a subscriber that leaves."""
-        self.watch.remove(one)
-        if (finishing := self._finishing.pop(id(one), None)) is not None:
-            finishing.cancel()
+        self.poller.remove(subscriber)
+        if (closing_task := self._closing_tasks.pop(id(subscriber), None)) is not None:
+            closing_task.cancel()
 
-    def _is_idle(self, one: BuiltSubscriber) -> bool:
-        return one.pump in self._run.pumps and not one.pump.in_flight
+    def _is_idle(self, subscriber: BuiltSubscriber) -> bool:
+        return subscriber.pump in self._run.pumps and not subscriber.pump.in_flight
 
-    def _follow(self, one: BuiltSubscriber) -> None:
+    def _apply_stored_pause(self, subscriber: BuiltSubscriber) -> None:
         """Close or open the source of a subscriber, as the stored pause of its group demands."""
-        if self._run.draining or self.watch.holds(one) == one.paused_everywhere:
+        if self._run.draining or self.poller.is_paused(subscriber) == subscriber.paused_everywhere:
             return
-        if not one.paused_everywhere:
-            one.paused_everywhere = True
+        if not subscriber.paused_everywhere:
+            subscriber.paused_everywhere = True
             text = "%s: paused in all processes, until `streamfw resume %s`"
-            logger.info(text, one.declaration.where, one.subscription.name)
-            if one.pump in self._run.pumps:
-                one.pump.pause()
-                self._finishing[id(one)] = self._tasks.spawn("pausing", self._close_after_handlers(one))
+            logger.info(text, subscriber.declaration.where, subscriber.subscription.name)
+            if subscriber.pump in self._run.pumps:
+                subscriber.pump.pause()
+                self._closing_tasks[id(subscriber)] = self._tasks.spawn(
+                    "pausing", self._close_after_handlers(subscriber)
+                )
             return
-        if (finishing := self._finishing.pop(id(one), None)) is not None:
-            finishing.cancel()
-        if one.pump in self._run.pumps:  # a handler has run during the whole pause
-            one.paused_everywhere = False
-            one.pump.resume()
-            logger.info("%s: resumed", one.declaration.where)
-        elif one.paused_here or not self._run.started or one.broker not in self._run.connections:
-            one.paused_everywhere = False  # `resume`, `_start` or `_join` opens it
+        if (closing_task := self._closing_tasks.pop(id(subscriber), None)) is not None:
+            closing_task.cancel()
+        if subscriber.pump in self._run.pumps:  # a handler has run during the whole pause
+            subscriber.paused_everywhere = False
+            subscriber.pump.resume()
+            logger.info("%s: resumed", subscriber.declaration.where)
+        elif subscriber.paused_here or not self._run.started or subscriber.broker not in self._run.connections:
+            subscriber.paused_everywhere = False  # `resume`, `_start` or `_join` opens it
         else:
-            what = f"resuming {one.declaration.where} in group {one.subscription.group!r} at {one.broker!r}"
-            trouble = Trouble(logger, f"{one.declaration.where}: resuming")
-            self._tasks.repeat(what, partial(self._lift, one), retry=pausing.EVERY, trouble=trouble)
+            task_name = (
+                f"resuming {subscriber.declaration.where} in group {subscriber.subscription.group!r} at "
+                f"{subscriber.broker!r}"
+            )
+            trouble = Trouble(logger, f"{subscriber.declaration.where}: resuming")
+            self._tasks.repeat(
+                task_name,
+                partial(self._reopen_after_pause, subscriber),
+                retry=pausing.PAUSE_POLL_SECONDS,
+                trouble=trouble,
+            )
 
-    async def _close_after_handlers(self, one: BuiltSubscriber) -> None:
-        """Unlike the end of a process, the pause of a group has no deadline, so no handler is cancelled for it."""
-        await one.pump.until_quiet()
-        self._run.close_sources([one])
+    async def _close_after_handlers(self, subscriber: BuiltSubscriber) -> None:
+        """Close a subscriber's source once its running handlers have finished.
 
-    async def _lift(self, one: BuiltSubscriber) -> Pause:
-        """Open the source of a subscriber whose stored pause has ended. Wait for its broker, if that is away."""
+        Unlike the end of a process, the pause of a group has no deadline, so no handler is cancelled for it.
+        """
+        await subscriber.pump.wait_until_idle()
+        self._run.close_sources([subscriber])
+
+    async def _reopen_after_pause(self, subscriber: BuiltSubscriber) -> StepResult:
+        """Open the source of a subscriber whose stored pause has ended.
+
+        A transient error is raised, so that the supervisor repeats the call until the broker is reachable.
+        """
         try:
-            async with self._run.resuming:
-                if not (one.paused_here or self.watch.holds(one) or one.pump in self._run.pumps):
-                    await self._run.reopen(one)
-                    logger.info("%s: resumed", one.declaration.where)
+            async with self._run.resume_lock:
+                if not (
+                    subscriber.paused_here or self.poller.is_paused(subscriber) or subscriber.pump in self._run.pumps
+                ):
+                    await self._run.reopen(subscriber)
+                    logger.info("%s: resumed", subscriber.declaration.where)
         except Exception as error:
             if isinstance(error, BrokerError) and error.transient:
                 raise
             if not self._run.draining:
-                (one.on_failure or self._run.failed)(error)  # it would have ended the start
+                (subscriber.on_failure or self._run.failed)(error)  # it would have ended the start
         finally:
-            one.paused_everywhere = self.watch.holds(one)  # so health does not take a failure for a pause
+            # So health does not take a failure for a pause.
+            subscriber.paused_everywhere = self.poller.is_paused(subscriber)
         return DONE

@@ -1,4 +1,7 @@
-"""Tells the views of an app's queues what the app declares about them."""
+"""Copies what an app declares into its `Place` objects, for the command line and the dashboard.
+
+A `Place` is one broker of the app, with what a status view needs to know to read and explain its queues.
+"""
 
 from __future__ import annotations
 
@@ -10,26 +13,30 @@ from streamfw.observe.depths import Place
 from streamfw.util.addresses import same_broker
 
 
-def note_store(places: Sequence[Place], built: Built) -> None:
+def set_store(places: Sequence[Place], built: Built) -> None:
     """Set `Place.store` of all places of an app."""
-    store = next((one for one in places if one.broker_name == built.store), None)
+    store = next((place for place in places if place.broker_name == built.store), None)
     for place in places:
         place.store = None if place is store else store
 
 
-def note_declarations(places: Sequence[Place], app_name: str, built: Built) -> None:
+def set_declarations(places: Sequence[Place], app_name: str, built: Built) -> None:
     """Set `Place.groups`, `Place.declared` and `Place.limits` of all places of an app."""
-    note_store(places, built)
+    set_store(places, built)
     groups = {app_name}
-    groups.update(one.subscription.group for one in built.subscribers if not one.internal)
-    groups.update(one.subscription.group for one in built.left_out)
+    groups.update(subscriber.subscription.group for subscriber in built.subscribers if not subscriber.internal)
+    groups.update(subscriber.subscription.group for subscriber in built.left_out)
     for place in places:
         address = place.broker.address()
-        alike = [one for one in places if same_broker(one.broker.address(), address)]
+        same_server = [other for other in places if same_broker(other.broker.address(), address)]
         place.groups = frozenset(groups)
-        place.declared = [each for one in alike for each in (*one.subscriptions, *one.left_out)]
+        place.declared = [
+            subscription for other in same_server for subscription in (*other.subscriptions, *other.left_out)
+        ]
         place.limits = {
-            (one.subscription.name, one.subscription.group): "; ".join(map(str, limits_of(one.declaration.limit)))
-            for one in built.subscribers
-            if one.broker == place.broker_name
+            (subscriber.subscription.name, subscriber.subscription.group): "; ".join(
+                map(str, limits_of(subscriber.declaration.limit))
+            )
+            for subscriber in built.subscribers
+            if subscriber.broker == place.broker_name
         }

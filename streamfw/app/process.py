@@ -7,7 +7,8 @@ If SIGHUP is ignored when the app starts (nohup), it stays ignored. A supervised
 that, when the supervisor ends, or on SIGTERM or SIGINT. A second signal does not end a supervised app at once. The
 supervisor handles SIGHUP.
 
-The app also drains by itself: when a task is stuck (see `stuck`), and if it is to end when its queues are empty.
+The app also drains by itself: when a task is stuck (see `StuckTaskMonitor`), and if it is to end when its queues are
+empty.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ from streamfw.errors import BrokerError, ConfigError, StreamError
 from streamfw.observe.http.reports import ServedApp
 from streamfw.util import handler_process
 
-from .deadline import Deadline
-from .emptiness import EMPTY, wait_until_empty
-from .signals import Signals
-from .stuck import StuckWatch
+from .deadline import ExitDeadline
+from .emptiness import QUEUES_EMPTY_EXIT_CODE, wait_until_empty
+from .signals import SignalReceiver
+from .stuck import StuckTaskMonitor
 
-__all__ = ["Once", "Tie", "refuse_in_a_child", "run", "run_as_main"]
+__all__ = ["FirstSignal", "SupervisorLink", "refuse_in_child_process", "run", "run_as_main"]
 
 logger = logging.getLogger("streamfw")
-SAME = 0.2  # seconds within which a repeated signal is the same request
+DUPLICATE_SIGNAL_SECONDS = 0.2  # within which a repeated signal is the same request
 
 
 class RunnableApp(ServedApp, Protocol):
@@ -60,7 +61,7 @@ class RunnableApp(ServedApp, Protocol):
     def running(self, *, ends_process: bool = False) -> AbstractAsyncContextManager[object]: ...
 
 
-class Tie(Protocol):
+class SupervisorLink(Protocol):
     """The link between a process and its supervisor.
 
     A process with this link treats any number of signals as one request to drain, because a service manager may signal
@@ -71,13 +72,13 @@ class Tie(Protocol):
         """Called when the event loop runs. To request a drain, call `stop` with the reason, from any thread."""
 
     def started(self) -> None:
-        """The app runs."""
+        """Called when the app has started."""
 
     def ended(self) -> None:
-        """The app has drained or failed. The process is about to end."""
+        """Called when the app has drained or failed. The process is about to end."""
 
 
-def refuse_in_a_child() -> None:
+def refuse_in_child_process() -> None:
     """Raise `RuntimeError` in a child process for handlers. Such a process imports the program's main module again,
     and that import must not run the app."""
     if handler_process.IN_CHILD:
@@ -88,8 +89,8 @@ def refuse_in_a_child() -> None:
 
 
 def run_as_main(app: RunnableApp, wait: float | None, caller: FrameType) -> None:
-    """See `App.run`. `caller` is the frame that has called that method."""
-    refuse_in_a_child()
+    """Run the app as `App.run` describes, and exit if it fails. `caller` is the frame that has called that method."""
+    refuse_in_child_process()
     if asyncio._get_running_loop() is not None or threading.current_thread() is not threading.main_thread():
         raise RuntimeError(
             "app.run() starts its own event loop and takes the signals: call it in the main thread, outside of "
@@ -113,14 +114,17 @@ def _warn_if_imported(caller: FrameType) -> None:
 def run(
     app: RunnableApp,
     wait: float | None = None,
-    tie: Tie | None = None,
+    link: SupervisorLink | None = None,
     http: str | None = None,
     until_empty: bool = False,
 ) -> int:
-    """Run `app` until a signal. Return the exit code: 0 after a drain, 1 after a failure. Without a `tie`, a second
-    SIGTERM or SIGINT ends the process at once, with 130. `wait` and `http` override the settings. With
-    `until_empty`, empty queues end the run too: with 0, or with `EMPTY` for a supervisor."""
-    app.configure_logging(process=tie is not None)
+    """Run `app` until a signal. Return the exit code: 0 after a drain, 1 after a failure.
+
+    - `link`: the link to a supervisor. Without it, a second SIGTERM or SIGINT ends the process at once, with 130.
+    - `wait`, `http`: override the settings.
+    - `until_empty`: empty queues end the run too. The code is then 0, or `QUEUES_EMPTY_EXIT_CODE` for a supervisor.
+    """
+    app.configure_logging(process=link is not None)
     try:
         built = app.build()
     except ExceptionGroup as errors:
@@ -130,20 +134,21 @@ def run(
         app.settings.wait = wait
     if http is not None:
         app.settings.http = http
-    deadline = Deadline(app.settings.drain_timeout)
-    stuck = StuckWatch(built, supervised=tie is not None)
+    deadline = ExitDeadline(app.settings.drain_timeout)
+    stuck_watch = StuckTaskMonitor(built, supervised=link is not None)
     try:
-        with stuck.observing():
-            code = _run(_main(app, tie, deadline, stuck, until_empty), uvloop=app.settings.uvloop)
+        with stuck_watch.observe_gil():
+            code = _run_in_new_loop(_main(app, link, deadline, stuck_watch, until_empty), uvloop=app.settings.uvloop)
     finally:
-        deadline.returned()
+        deadline.record_loop_closed()
     if code == 0:
         logger.info("drained")
-    stuck.finish(code)
+    stuck_watch.finish(code)
     return code
 
 
-def _run(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
+def _run_in_new_loop(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
+    """Run `main` in a new event loop. With `uvloop`, use that package if it is installed."""
     factory = None
     if uvloop:
         try:
@@ -153,11 +158,11 @@ def _run(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
         except ImportError:
             pass
     with asyncio.Runner(loop_factory=factory) as runner:
-        runner.get_loop().set_exception_handler(_note)
+        runner.get_loop().set_exception_handler(_log_loop_exception)
         return runner.run(main)
 
 
-def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _log_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log errors that no task awaits.
 
     uvloop also reports a DNS look-up that fails after it was cancelled. That error is ignored here, because the code
@@ -167,83 +172,93 @@ def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         loop.default_exception_handler(context)
 
 
-class Once:
-    """Recognises one request that arrives as two signals. ``timeout`` and some shells signal a process and then its
-    group, within milliseconds."""
+class FirstSignal:
+    """Remembers the first signal, to recognise one request that arrives as two signals.
+
+    ``timeout`` and some shells signal a process and then its group, within milliseconds.
+    """
 
     def __init__(self) -> None:
         self._name = ""
-        self._at = 0.0
+        self._arrived_at = 0.0
 
-    def note(self, name: str) -> None:
-        """Note the first signal."""
+    def record(self, name: str) -> None:
+        """Record the first signal."""
         self._name = name
-        self._at = time.monotonic()
+        self._arrived_at = time.monotonic()
 
-    def repeats(self, name: str) -> bool:
+    def is_repeated_by(self, name: str) -> bool:
         """Return whether this signal repeats the first one."""
-        return name == self._name and time.monotonic() - self._at < SAME
+        return name == self._name and time.monotonic() - self._arrived_at < DUPLICATE_SIGNAL_SECONDS
 
 
 @asynccontextmanager
-async def _serving(app: RunnableApp, tie: Tie | None) -> AsyncIterator[None]:
+async def _serve_http(app: RunnableApp, link: SupervisorLink | None) -> AsyncIterator[None]:
     """Serve health and metrics if the settings say so. A supervisor does it for its workers."""
     settings = app.settings
-    if settings.http is None or tie is not None:
+    if settings.http is None or link is not None:
         yield
         return
-    from streamfw.observe.http.server import OneProcess, serving
+    from streamfw.observe.http.server import SingleProcess, serving
 
-    with serving(settings.http, OneProcess(app, asyncio.get_running_loop()), settings.http_token):
+    with serving(settings.http, SingleProcess(app, asyncio.get_running_loop()), settings.http_token):
         yield
 
 
-async def _main(app: RunnableApp, tie: Tie | None, deadline: Deadline, stuck: StuckWatch, until_empty: bool) -> int:
+async def _main(
+    app: RunnableApp,
+    link: SupervisorLink | None,
+    deadline: ExitDeadline,
+    stuck_watch: StuckTaskMonitor,
+    until_empty: bool,
+) -> int:
+    """Run the app until it is asked to stop or fails, and return the exit code."""
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
     deadline.loop = loop
-    main = asyncio.current_task()
-    assert main is not None
-    started = False
+    main_task = asyncio.current_task()
+    assert main_task is not None
+    has_started = False
     code = 0
 
-    first: Once = Once()
-    asked = threading.Lock()  # taken by the first request to stop
+    first_signal: FirstSignal = FirstSignal()
+    stop_once = threading.Lock()  # taken by the first request to stop
 
     def drain() -> None:
-        deadline.begin()
+        deadline.start()
         stopped.set()
-        if not started:  # still waiting for a server, so there is nothing to drain
-            main.cancel()
+        if not has_started:  # still waiting for a server, so there is nothing to drain
+            main_task.cancel()
 
     def stop(reason: str) -> None:
-        """Called in any thread."""
-        if asked.acquire(blocking=False):
-            first.note(reason)
-            stuck.restart.refused = True
-            deadline.begin()
-            logger.info("%s: draining%s", reason, "" if tie is not None else " (a second signal ends at once)")
+        """Request a drain, or end the process at a second signal. Called in any thread."""
+        if stop_once.acquire(blocking=False):
+            first_signal.record(reason)
+            stuck_watch.restart.is_ruled_out = True
+            deadline.start()
+            logger.info("%s: draining%s", reason, "" if link is not None else " (a second signal ends at once)")
             loop.call_soon_threadsafe(drain)
-        elif tie is None and reason != "SIGHUP" and not first.repeats(reason):
+        elif link is None and reason != "SIGHUP" and not first_signal.is_repeated_by(reason):
             logger.warning("%s again: ending at once", reason)
             end_the_process(130)
 
-    numbers = [signal.SIGINT, signal.SIGTERM]
+    signal_numbers = [signal.SIGINT, signal.SIGTERM]
     hangup = getattr(signal, "SIGHUP", None)  # Windows has none
-    if tie is None and hangup is not None and signal.getsignal(hangup) is not signal.SIG_IGN:
-        numbers.append(hangup)
-    signals = Signals(numbers, stop)
-    if tie is not None:
-        tie.attach(loop, stop)
-    watch = Supervisor().repeat("looking for stuck tasks", partial(stuck.watch, drain))  # also during the drain
+    if link is None and hangup is not None and signal.getsignal(hangup) is not signal.SIG_IGN:
+        signal_numbers.append(hangup)
+    signals = SignalReceiver(signal_numbers, stop)
+    if link is not None:
+        link.attach(loop, stop)
+    # Also during the drain.
+    stuck_watch_task = Supervisor().repeat("looking for stuck tasks", partial(stuck_watch.monitor, drain))
     try:
-        async with _serving(app, tie), app.running(ends_process=True):
-            started = True
-            signals.take_over()
-            if tie is not None:
-                tie.started()
-            if until_empty and await _is_empty_first(app, stopped):
-                code = 0 if tie is None else EMPTY
+        async with _serve_http(app, link), app.running(ends_process=True):
+            has_started = True
+            signals.redirect_to_thread()
+            if link is not None:
+                link.started()
+            if until_empty and await _wait_until_empty_or_stopped(app, stopped):
+                code = 0 if link is None else QUEUES_EMPTY_EXIT_CODE
                 drain()
             await stopped.wait()
     except asyncio.CancelledError:
@@ -253,22 +268,22 @@ async def _main(app: RunnableApp, tie: Tie | None, deadline: Deadline, stuck: St
         logger.error("%s", error)
         return 1
     except ExceptionGroup as errors:
-        for one in errors.exceptions:
-            logger.error("%s", one, exc_info=None if isinstance(one, StreamError) else one)
+        for failure in errors.exceptions:
+            logger.error("%s", failure, exc_info=None if isinstance(failure, StreamError) else failure)
         return 1
     except Exception as error:
         logger.exception("the app failed: %r", error, extra={"error_type": type(error).__qualname__})
         return 1
     finally:
-        watch.cancel()
-        if tie is not None:
-            tie.ended()
+        stuck_watch_task.cancel()
+        if link is not None:
+            link.ended()
         signals.close()
-        deadline.app_ended()
+        deadline.record_app_ended()
     return code
 
 
-async def _is_empty_first(app: RunnableApp, stopped: asyncio.Event) -> bool:
+async def _wait_until_empty_or_stopped(app: RunnableApp, stopped: asyncio.Event) -> bool:
     """Wait until the queues are empty or the app is stopped. Return whether the queues came first."""
     tasks = Supervisor()
     empty = tasks.call("waiting until empty", wait_until_empty(app.build(), app.connection))

@@ -1,4 +1,4 @@
-"""Tells the connections of an app without handlers that they can do with few sessions."""
+"""Lets an app without handlers, such as that of a web process, open fewer sessions on its databases."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from streamfw.engine.assembly.built import Built
 from streamfw.outbox.relay import Relay
 
 
-def spare_connections(built: Built, settings: Settings, name: str, connection: Connection) -> None:
-    """Call it for a new connection to the broker `name`."""
+def reduce_connections_if_no_handlers(built: Built, settings: Settings, name: str, connection: Connection) -> None:
+    """Tell a new connection to the broker `name` to use few sessions, if the app has no subscribers but relays."""
     if not isinstance(connection, FewConnections):
         return
-    if not all(any(isinstance(layer, Relay) for layer in one.using.middleware) for one in built.declared()):
+    if not all(
+        any(isinstance(layer, Relay) for layer in subscriber.using.middleware) for subscriber in built.declared()
+    ):
         return
-    if any(one.broker == name for one in built.declared()):
+    if any(subscriber.broker == name for subscriber in built.declared()):
         connection.use_few_connections("relaying")
     else:
         connection.use_few_connections("twin" if name == settings.store != built.store else "publishing")

@@ -1,9 +1,9 @@
-"""The seam through which tests keep apps away from real data. `streamfw.testing` implements `Sandbox`.
+"""The hook through which tests keep apps away from real data. `streamfw.testing` implements `Sandbox`.
 
 While a test app runs under Django's tests, the publishes of every app go to the test app's brokers. A message goes to
-the broker that stands for the same database or server, or else to the broker with the same name. A test app replaces
-only the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their
-brokers the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
+the broker that replaces the same database or server, or else to the broker with the same name. A test app replaces only
+the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their brokers
+the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
 
 Outside Django's tests, a `TestApp` takes only the publishes of its *namesakes*: the apps with the same name that have
 no handlers and do not run, such as that of a service's web process.
@@ -24,14 +24,16 @@ A = TypeVar("A")
 
 
 class Sandbox(Protocol):
-    """Decides where an app's messages go while tests run. Each method gets the `App` that asks."""
+    """Decides where an app's messages go while tests run. Each method gets the `App` that calls it."""
 
-    def stand_ins(self, app: object) -> Mapping[str, Broker]:
+    def fake_brokers(self, app: object) -> Mapping[str, Broker]:
         """Return a broker in memory for each broker that `app` must not reach, by name."""
 
-    def path_for(self, app: object, broker: str, name: str, joins: bool) -> PublishPath | None:
-        """Return the path that a publish must take, or None if the app's own path is right. `joins` says that the
-        publish is a part of the caller's transaction."""
+    def path_for(self, app: object, broker: str, name: str, joins_transaction: bool) -> PublishPath | None:
+        """Return the path that a publish must take, or None if the app's own path is right.
+
+        `joins_transaction` says that the publish is a part of the caller's transaction.
+        """
 
     def copy_for(self, app: A, publishes_only: bool) -> A | None:
         """Return a running copy of `app` on which blocking calls are made instead, or None to make them on `app`.
@@ -41,26 +43,26 @@ class Sandbox(Protocol):
         """End the copies of `app` before `app` starts, because they use the same components."""
 
 
-class Seam:
+class SandboxState:
     """The state of the sandbox, as attributes that a publish can read without the cost of a call.
 
-    - `hosts`: the number of test apps that take the publishes of other apps.
-    - `noticed`: the last answer of `under_django_tests`.
-    - `overrides`: how often a test has changed the settings that all apps read.
-    - `with_publishers`: the apps that were given a `Publisher`, whose publishes do not pass the app.
+    - `host_count`: the number of test apps that take the publishes of other apps.
+    - `under_django_tests`: the last result of `under_django_tests`.
+    - `override_count`: how often a test has changed the settings that all apps read.
+    - `apps_with_publishers`: the apps that were given a `Publisher`, whose publishes do not pass the app.
     """
 
-    hosts: ClassVar[int] = 0
-    noticed: ClassVar[bool] = False
-    overrides: ClassVar[int] = 0
-    with_publishers: ClassVar[WeakSet[object]] = WeakSet()
+    host_count: ClassVar[int] = 0
+    under_django_tests: ClassVar[bool] = False
+    override_count: ClassVar[int] = 0
+    apps_with_publishers: ClassVar[WeakSet[object]] = WeakSet()
 
 
 def current_sandbox() -> Sandbox | None:
     """Return the sandbox if Django's tests run, or a test app takes the publishes of other apps."""
-    noticed = under_django_tests()
-    Seam.noticed = noticed
-    if not noticed and not Seam.hosts:
+    is_under_tests = under_django_tests()
+    SandboxState.under_django_tests = is_under_tests
+    if not is_under_tests and not SandboxState.host_count:
         return None
-    find: Callable[[], Sandbox] = resolve_name("streamfw.testing._sandbox:sandbox")
-    return find()
+    get_sandbox: Callable[[], Sandbox] = resolve_name("streamfw.testing._sandbox:sandbox")
+    return get_sandbox()

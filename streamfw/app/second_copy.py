@@ -10,29 +10,31 @@ import os
 import sys
 
 
-def second_copy(app: object) -> tuple[str, object] | None:
+def find_second_copy(app: object) -> tuple[str, object] | None:
     """If the main module was imported again under its name, return ``module:name`` and the copy of `app` there."""
     main = sys.modules["__main__"]
     file = os.path.realpath(getattr(main, "__file__", None) or os.devnull)
-    names = [name for name, value in vars(main).copy().items() if value is app]
-    for module_name, module in sys.modules.copy().items() if names else ():
-        found = vars(module) if type(module) is type(sys) else {}  # a look into a lazy module would load it
-        if found.get(names[0], app) is not app and os.path.realpath(found.get("__file__") or "") == file:
-            return f"{module_name}:{names[0]}", found[names[0]]
+    app_names = [name for name, value in vars(main).copy().items() if value is app]
+    for module_name, module in sys.modules.copy().items() if app_names else ():
+        # Reading an attribute of a lazy module would load it.
+        namespace = vars(module) if type(module) is type(sys) else {}
+        if namespace.get(app_names[0], app) is not app and os.path.realpath(namespace.get("__file__") or "") == file:
+            return f"{module_name}:{app_names[0]}", namespace[app_names[0]]
     return None
 
 
-def main_module_of_copy(app: object) -> str | None:
+def import_path_if_second_copy(app: object) -> str | None:
     """If `app` is the second copy of an app in the main module, return its ``module:name``."""
     for value in list(vars(sys.modules["__main__"]).values()):
-        if type(value) is type(app) and (found := second_copy(value)) and found[1] is app:
-            return found[0]
+        if type(value) is type(app) and (copy := find_second_copy(value)) and copy[1] is app:
+            return copy[0]
     return None
 
 
-def imported_twice(target: str) -> str:
-    """Explain how the second copy at `target`, a ``module:name``, has come about, and how to avoid it."""
+def explain_double_import(import_path: str) -> str:
+    """Explain how the second copy at `import_path`, a ``module:name``, has come about, and how to avoid it."""
     return (
-        f"The main module is imported again as {target.partition(':')[0]!r}, which creates a second copy of the app: "
-        f"start it with `streamfw run {target}`, or call app.run() in another module that imports the app"
+        f"The main module is imported again as {import_path.partition(':')[0]!r}, which creates a second copy of the "
+        "app: "
+        f"start it with `streamfw run {import_path}`, or call app.run() in another module that imports the app"
     )

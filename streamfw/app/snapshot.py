@@ -1,4 +1,9 @@
-"""Creates the snapshot of an app; see `streamfw.observe.snapshot`."""
+"""Creates the snapshot of an app: a read-only copy of its state, for health, metrics and the dashboard.
+
+`streamfw.observe.snapshot` defines the structs. These functions may run in any thread. For the metrics, the
+subscriptions of each template are added up, so that values from users never become labels. A *model* is the subscriber
+that stands for a template.
+"""
 
 from __future__ import annotations
 
@@ -16,152 +21,175 @@ from streamfw.contracts.supervisor import supervisor_of
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.runtime.health.owners import owner_health
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import Counters
+from streamfw.engine.runtime.state.plan import PumpCounters
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.promises import standing_of
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
-from streamfw.util.program import program
+from streamfw.util.program import program_name
 
 from .run import AppRun
-from .template_totals import total_of
+from .template_totals import _total_of_template
 
-__all__ = ["snapshot_of", "with_totals"]
+__all__ = ["snapshot_of", "with_template_totals"]
 
 
 def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapshot:
     """Return the snapshot of an app. `run` is None while it does not run."""
     failure = None if run is None else run.failure
-    subscribers = () if built is None else tuple(_subscriber(one, built, run) for one in list(built.subscribers))
+    subscribers = (
+        ()
+        if built is None
+        else tuple(_subscriber_snapshot(subscriber, built, run) for subscriber in list(built.subscribers))
+    )
     phase = "" if run is None else run.phase()
     if phase:
-        subscribers = tuple(map(_in_transition, subscribers))
+        subscribers = tuple(map(_mark_in_transition, subscribers))
     return AppSnapshot(
         name=name,
         started=run is not None and run.started,
         failure=None if failure is None else f"{type(failure).__name__}: {failure}",
         subscribers=subscribers,
-        brokers=() if built is None else tuple(_broker(name, built, run) for name in built.brokers),
-        components=() if built is None else tuple(_components(built, run)),
+        brokers=() if built is None else tuple(_broker_snapshot(name, built, run) for name in built.brokers),
+        components=() if built is None else tuple(_component_snapshots(built, run)),
         phase=phase,
         run_id="" if run is None else run.id,
-        uptime=0.0 if run is None else time.monotonic() - run.began,
+        uptime=0.0 if run is None else time.monotonic() - run.started_at,
     )
 
 
-def with_totals(app: AppSnapshot, built: Built | None, run: AppRun | None) -> AppSnapshot:
-    """Return a snapshot that has each template once, in the place of its subscriptions."""
+def with_template_totals(app: AppSnapshot, built: Built | None, run: AppRun | None) -> AppSnapshot:
+    """Return a snapshot in which one total per template replaces the template's subscriptions."""
     if built is None or run is None or not built.templates:
         return app
-    taken = {one.subscription: one for one in app.subscribers}
-    subscribers = [taken[one.subscription] for one in built.fixed()]
+    by_subscription = {subscriber.subscription: subscriber for subscriber in app.subscribers}
+    subscribers = [by_subscription[subscriber.subscription] for subscriber in built.fixed()]
     for model in built.models():
-        with run.subscriptions.counting:
-            own = [one for one in built.subscribers if one.model is model]
-            parts = [taken[one.subscription] for one in own if one.subscription in taken]
-            subscribers.append(total_of(_subscriber(model, built, None), parts, [model, *own]))
+        with run.subscriptions.counters_lock:
+            of_template = [subscriber for subscriber in built.subscribers if subscriber.model is model]
+            snapshots = [
+                by_subscription[subscriber.subscription]
+                for subscriber in of_template
+                if subscriber.subscription in by_subscription
+            ]
+            subscribers.append(
+                _total_of_template(_subscriber_snapshot(model, built, None), snapshots, [model, *of_template])
+            )
     return msgspec.structs.replace(app, subscribers=tuple(subscribers))
 
 
-def _group_is_paused() -> Diagnosis:
-    return Diagnosis("paused", f"its group is paused, so it takes no messages until `{program()} resume`")
+def _group_paused_diagnosis() -> Diagnosis:
+    return Diagnosis("paused", f"its group is paused, so it takes no messages until `{program_name()} resume`")
 
 
-def _in_transition(one: SubscriberSnapshot) -> SubscriberSnapshot:
-    return msgspec.structs.replace(one, diagnosis=msgspec.structs.replace(one.diagnosis, in_transition=True))
+def _mark_in_transition(subscriber: SubscriberSnapshot) -> SubscriberSnapshot:
+    """Mark a subscriber's diagnosis as one that was made while the app starts or drains."""
+    return msgspec.structs.replace(
+        subscriber, diagnosis=msgspec.structs.replace(subscriber.diagnosis, in_transition=True)
+    )
 
 
-def _diagnosis(pump: Pump) -> Diagnosis:
+def _diagnose(pump: Pump) -> Diagnosis:
     try:
         return pump.diagnose()
     except Exception as error:  # of its source
         return Diagnosis("blocked", f"health() raised {type(error).__name__}: {error}", False)
 
 
-def _gauges(ask: Callable[[], Mapping[str, float]]) -> dict[str, float]:
+def _read_gauges(read: Callable[[], Mapping[str, float]]) -> dict[str, float]:
     try:
-        return dict(ask())
+        return dict(read())
     except Exception:
         logging.getLogger("streamfw").debug("gauges() raised", exc_info=True)
         return {"gauges_failed": 1}
 
 
-def _components(built: Built, run: AppRun | None) -> Iterator[ComponentSnapshot]:
-    """Number those of one name, or the health of the last would hide that of the others."""
+def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[ComponentSnapshot]:
+    """Yield a snapshot of each component. The run's failing background tasks and its templates count as components.
+
+    Components with the same name are numbered, or the health of the last would hide that of the others.
+    """
     seen: Counter[str] = Counter()
-    for one in (_component(each, run) for each in built.components):
-        seen[one.name] += 1
-        yield one if seen[one.name] == 1 else msgspec.structs.replace(one, name=f"{one.name} {seen[one.name]}")
+    for snapshot in (_component_snapshot(component, run) for component in built.components):
+        seen[snapshot.name] += 1
+        yield (
+            snapshot
+            if seen[snapshot.name] == 1
+            else msgspec.structs.replace(snapshot, name=f"{snapshot.name} {seen[snapshot.name]}")
+        )
     if run is not None and (problem := supervisor_of(run).problem()):
         yield ComponentSnapshot(name="background tasks", running=True, health=Health(False, problem, "blocked"))
     if run is not None and built.templates:
         failures = list(run.subscriptions.failures.values())
         health = Health(False, "; ".join(failures[:3]), "blocked") if failures else Health(True)
-        gauges = {"subscriptions": len(run.subscriptions.present)}
+        gauges = {"subscriptions": len(run.subscriptions.active)}
         yield ComponentSnapshot(name="templates", running=True, health=health, gauges=gauges)
 
 
-def _component(one: Component, run: AppRun | None) -> ComponentSnapshot:
-    if run is None or not run.components.is_running(one):
-        return ComponentSnapshot(name=one.describe(), running=False, health=Health(False, "not running"))
-    health = owner_health(one, one.health)
-    if health.ok and (stall := run.stalls.of(one)):
+def _component_snapshot(component: Component, run: AppRun | None) -> ComponentSnapshot:
+    if run is None or not run.components.is_running(component):
+        return ComponentSnapshot(name=component.describe(), running=False, health=Health(False, "not running"))
+    health = owner_health(component, component.health)
+    if health.ok and (stall := run.stalls.stall_reason(component)):
         health = Health(False, f"stalled: {stall}", "stalled")
-    return ComponentSnapshot(name=one.describe(), running=True, health=health, gauges=_gauges(one.gauges))
+    return ComponentSnapshot(
+        name=component.describe(), running=True, health=health, gauges=_read_gauges(component.gauges)
+    )
 
 
-def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> SubscriberSnapshot:
-    broker = built.brokers[one.broker]
-    still = SubscriberSnapshot(
-        handler=one.declaration.handler_name,
-        where=one.declaration.where,
-        broker=one.broker,
-        subscription=one.subscription,
-        capabilities=one.capabilities,
+def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun | None) -> SubscriberSnapshot:
+    """Return a subscriber's snapshot. Without a running pump it has no counters, and its diagnosis says why."""
+    broker = built.brokers[subscriber.broker]
+    static = SubscriberSnapshot(
+        handler=subscriber.declaration.handler_name,
+        where=subscriber.declaration.where,
+        broker=subscriber.broker,
+        subscription=subscriber.subscription,
+        capabilities=subscriber.capabilities,
         in_memory=broker.process_local,
         scheme=broker.url.partition(":")[0],
-        durations=None if one.durations is None else one.durations.read(),
-        cases={} if one.switching is None else dict(one.switching.counts),
-        paused=one.paused,
-        is_relay=one.internal,
-        schedule=one.declaration.schedule,
-        standing=standing_of(broker, one.subscription),
+        durations=None if subscriber.durations is None else subscriber.durations.read(),
+        cases={} if subscriber.switching is None else dict(subscriber.switching.counts),
+        paused=subscriber.paused,
+        is_relay=subscriber.internal,
+        schedule=subscriber.declaration.schedule,
+        standing=standing_of(broker, subscriber.subscription),
     )
-    pump: Pump | None = one.pump
+    pump: Pump | None = subscriber.pump
     if run is None or pump not in run.pumps:
-        if one.paused:
+        if subscriber.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
-            if run is not None and one.paused_everywhere:
-                paused = _group_is_paused()
-                still = msgspec.structs.replace(still, source=run.backlogs.of(one))
-            return msgspec.structs.replace(still, health=Health(True, "paused"), diagnosis=paused)
-        if run is not None and run.is_aside(one):
-            aside = Diagnosis("away", "its broker is out of reach, so other relays have its messages", False)
-            return msgspec.structs.replace(still, diagnosis=aside)
-        if run is not None and one.broker not in run.connections:
-            away = Diagnosis("away", f"broker {one.broker!r} has not been reached since the start", False)
-            return msgspec.structs.replace(still, diagnosis=away)
-        return still
+            if run is not None and subscriber.paused_everywhere:
+                paused = _group_paused_diagnosis()
+                static = msgspec.structs.replace(static, source=run.backlogs.gauges_of(subscriber))
+            return msgspec.structs.replace(static, health=Health(True, "paused"), diagnosis=paused)
+        if run is not None and run.is_set_aside(subscriber):
+            set_aside = Diagnosis("away", "its broker is out of reach, so other relays have its messages", False)
+            return msgspec.structs.replace(static, diagnosis=set_aside)
+        if run is not None and subscriber.broker not in run.connections:
+            unreachable = Diagnosis("away", f"broker {subscriber.broker!r} has not been reached since the start", False)
+            return msgspec.structs.replace(static, diagnosis=unreachable)
+        return static
     assert pump is not None
-    diagnosis = _diagnosis(pump)
+    diagnosis = _diagnose(pump)
     health = owner_health(pump.source, pump.source.health)
-    if one.paused_everywhere and diagnosis.ok:  # its last handlers run
-        diagnosis = _group_is_paused()
-    counters = Counters.sum((one.earlier, pump.counters))
-    slots = list(pump.worker_pool.slots)  # copied in one step, because this may be another thread
-    if one.model is not None:  # A task that waits for a worker of its template is none.
-        slots = [slot for slot in slots if slot.started != math.inf]
-    unstarted, oldest = pump.unstarted.read()
-    source = {**run.backlogs.of(one), **_gauges(pump.source.gauges)}
-    if "oldest_seconds" in source:  # for the broker, a fetched message no longer waits
-        source["oldest_seconds"] = max(source["oldest_seconds"], oldest)
+    if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
+        diagnosis = _group_paused_diagnosis()
+    counters = PumpCounters.sum((subscriber.earlier, pump.counters))
+    workers = list(pump.worker_pool.workers)  # copied in one step, because this may be another thread
+    if subscriber.model is not None:  # A task that still waits for a worker of its template does not count.
+        workers = [worker for worker in workers if worker.started_at != math.inf]
+    unstarted, oldest_seconds = pump.unstarted.count_and_age()
+    source_gauges = {**run.backlogs.gauges_of(subscriber), **_read_gauges(pump.source.gauges)}
+    if "oldest_seconds" in source_gauges:  # for the broker, a fetched message no longer waits
+        source_gauges["oldest_seconds"] = max(source_gauges["oldest_seconds"], oldest_seconds)
     return msgspec.structs.replace(
-        still,
+        static,
         running=True,
-        paused=one.paused_everywhere or health.state == "paused",
+        paused=subscriber.paused_everywhere or health.state == "paused",
         health=health if diagnosis.ok else Health(False, diagnosis.reason),
         diagnosis=diagnosis,
-        retries=tuple(pump.retries.waiting()),
+        retries=tuple(pump.known_retries.waiting()),
         counters={
             **msgspec.structs.asdict(counters),
             "timeouts": pump.worker_pool.timeouts,
@@ -169,32 +197,33 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
         gauges={
             "in_flight": pump.in_flight,
             "held": pump.lanes.held,
-            "unstarted": unstarted + source.get("buffered", 0),
-            "oldest_seconds": oldest,
+            "unstarted": unstarted + source_gauges.get("buffered", 0),
+            "oldest_seconds": oldest_seconds,
             "prefetch": pump.prefetch.size,
-            "workers": pump.worker_pool.workers,
-            "busy": sum(slot.busy for slot in slots),
-            **({} if one.model is None else {"shares_workers": 1}),
+            "workers": pump.worker_pool.worker_count,
+            "busy": sum(worker.is_busy for worker in workers),
+            **({} if subscriber.model is None else {"shares_workers": 1}),
         },
-        source=source,
-        handlers=tuple(_handlers(pump)),
+        source=source_gauges,
+        handlers=tuple(_running_handlers(pump)),
     )
 
 
-def _handlers(pump: Pump) -> list[RunningHandler]:
+def _running_handlers(pump: Pump) -> list[RunningHandler]:
     now = pump.plan.clock()
     return [
-        RunningHandler(tuple(slot.message_ids), now - slot.started, slot.in_thread)
-        for slot in list(pump.worker_pool.slots)
-        if slot.message is not None and slot.started is not math.inf
+        RunningHandler(tuple(worker.message_ids), now - worker.started_at, worker.in_thread)
+        for worker in list(pump.worker_pool.workers)
+        if worker.message is not None and worker.started_at is not math.inf
     ]
 
 
 def _alias_of(name: str, built: Built) -> str | None:
+    """Return the name of another broker with the same address whose subscribers come first in the app, or None."""
     broker = built.brokers[name]
     if broker.process_local or len(built.brokers) == 1:
         return None
-    for other in dict.fromkeys(one.broker for one in built.declared()):
+    for other in dict.fromkeys(subscriber.broker for subscriber in built.declared()):
         if other == name:
             return None
         if same_broker(built.brokers[other].address(), broker.address()):
@@ -202,7 +231,7 @@ def _alias_of(name: str, built: Built) -> str | None:
     return None
 
 
-def _broker(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
+def _broker_snapshot(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
     path = built.publish_paths[name]
     inbox = None if run is None else run.inboxes.get(name)
     connection = None if run is None else run.connections.get(name)
@@ -210,16 +239,16 @@ def _broker(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
     health = path.reachability.health()
     if connection is not None:
         health = owner_health(connection, path.reachability.health)
-    if run is not None and health.ok and not (listening := run.hubs[name].health()).ok:
-        health = listening
+    if run is not None and health.ok and not (hub_health := run.hubs[name].health()).ok:
+        health = hub_health
     return BrokerSnapshot(
         name=name,
         url=built.brokers[name].describe(),
         health=Health(False, locked_out) if locked_out else health,
         published=path.transmitter.published,
         refused=path.transmitter.refused,
-        requests=None if inbox is None else inbox.waiting,
-        late_replies=None if inbox is None else inbox.late,
+        requests=None if inbox is None else inbox.pending_count,
+        late_replies=None if inbox is None else inbox.late_replies,
         alias_of=_alias_of(name, built),
         dropped_broadcasts={} if run is None else run.hubs[name].dropped(),
         has_store=path.destination.has_store,

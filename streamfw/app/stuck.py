@@ -1,20 +1,21 @@
 """Ends those of Django's tasks whose threads outlast a timeout or a drain. Other handlers are waited for.
 
 Theory of operation
-    A task that still runs `GRACE` seconds after its timeout is interrupted (see `task_calls`). Its thread is *stuck* if
-    it has not ended after as many seconds again.
+    A task that still runs `INTERRUPT_GRACE_SECONDS` after its timeout is interrupted (see `TASK_CALLS`). Its thread is
+    *stuck* if it has not ended after as many seconds again.
 
-        stuck --> its transactions are ended, and the app drains --> only overdue threads are left, or the drain is
-        over --> their workers stop waiting and settle --> the app closes --> the process ends (see `restart`)
+        stuck --> its transactions are ended, and the app drains --> only overdue threads are left, or the drain is over
+        --> their workers stop waiting and settle --> the app closes --> the process ends (see `restart`)
 
-    An outcome can be stored only while the process, and so the thread, still lives. So the process ends about `LAST`
-    seconds after the workers have stopped waiting, whatever hangs, and the next attempt is not due before then. If the
-    outcome could not be stored in that time, the message comes again as after a crash.
+    An outcome can be stored only while the process, and so the thread, still lives. So the process ends about
+    `EXIT_TIMEOUT_SECONDS` after the workers have stopped waiting, whatever hangs, and the next attempt is not due
+    before then. If the outcome could not be stored in that time, the message comes again as after a crash.
 
     After SIGTERM, the outcome is stored in the same way, but the process exits with 0 and is not replaced. That also
-    ends a task that outlasts the drain by `GRACE`, which uses no attempt. A program that Python reads from standard
-    input cannot execute itself again, and exits with 75. While a task is in C code that does not release the GIL, no
-    time limit takes effect (see `frozen`). A task keeps its lock until its process has ended and the lock has expired.
+    ends a task that outlasts the drain by `INTERRUPT_GRACE_SECONDS`, which uses no attempt. A program that Python reads
+    from standard input cannot execute itself again, and exits with 75. While a task is in C code that does not release
+    the GIL, no time limit takes effect (see `gil_observer`). A task keeps its lock until its process has ended and the
+    lock has expired.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 from streamfw.broker import Delivery
-from streamfw.contracts.slot import Slot
-from streamfw.contracts.supervisor import DONE, Pause
+from streamfw.contracts.slot import WorkerState
+from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.engine.assembly.built import Built
 from streamfw.engine.runtime.offload import dispatch
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS
@@ -41,186 +42,220 @@ from streamfw.engine.runtime.watching.watchdog import name_and_stack, stack_of
 from streamfw.jobs.recorder import Cancelled
 from streamfw.outcome import Outcome, Release, Retry
 
-from .frozen import observed
-from .restart import Restart
+from .frozen import run_observer
+from .restart import ProcessRestart
 
 logger = logging.getLogger("streamfw")
-GRACE: Final = 3.0  # seconds; less than `workers.GRACE`, after which a drain ends like a crash
-LAST: Final = 5.0  # seconds
-_LEAST_PAUSE: Final = LAST + 1.0
-_REPORTING: Final = 0.25  # seconds after `LAST`, so well before `_LEAST_PAUSE`
-_EVERY: Final = 0.1  # seconds between two looks
+INTERRUPT_GRACE_SECONDS: Final = 3.0  # less than the workers' own grace, after which a drain ends like a crash
+EXIT_TIMEOUT_SECONDS: Final = 5.0  # from abandoning the threads to the forced end of the process
+_MIN_RETRY_DELAY: Final = EXIT_TIMEOUT_SECONDS + 1.0  # seconds; the next attempt must not overlap the stuck thread
+_REPORT_TIMEOUT_SECONDS: Final = 0.25  # after `EXIT_TIMEOUT_SECONDS`, so well before `_MIN_RETRY_DELAY`
+_CHECK_INTERVAL_SECONDS: Final = 0.1
 
 
-class Tasks(Protocol):
-    """Handlers whose timeout is worth the process."""
+class TaskIntegration(Protocol):
+    """An integration's tasks: handlers whose timeout is enforced even if that takes ending the process."""
 
     def includes(self, handler: Callable[..., object]) -> bool:
         """Return whether this handler is one of them."""
 
-    def cut_off(self, thread: int) -> None:
+    def end_transactions(self, thread: int) -> None:
         """End the transactions of a thread, so that their locks are free. Called repeatedly in another thread."""
 
-    def failed(self, message: Delivery, error: Exception) -> None:
+    def report_failure(self, message: Delivery, error: Exception) -> None:
         """Report the stored, final failure of a message whose thread could not. Called after the app has ended."""
 
 
-KINDS: set[Tasks] = set()
-"""An integration adds its kind of tasks."""
+TASK_INTEGRATIONS: set[TaskIntegration] = set()
+"""Each integration with such tasks adds itself here."""
 TASK_HANDLERS: Final[WeakSet[Callable[..., object]]] = WeakSet()
 """An integration adds the handlers that it makes for its tasks."""
 
 
-class StuckWatch:
-    """Watches the threads of one app's tasks."""
+class StuckTaskMonitor:
+    """Monitors the threads of one app's tasks. It interrupts those that are overdue, and drains if one is stuck."""
 
     def __init__(self, built: Built, supervised: bool) -> None:
         self._built = built
-        self.restart = Restart(supervised)
-        self._tasks = [
-            (one, kind) for one in built.subscribers for kind in KINDS if kind.includes(one.declaration.handler)
+        self.restart = ProcessRestart(supervised)
+        self._task_subscribers = [
+            (subscriber, integration)
+            for subscriber in built.subscribers
+            for integration in TASK_INTEGRATIONS
+            if integration.includes(subscriber.declaration.handler)
         ]
-        self._overdue_since: dict[ThreadCall, float] = {}
-        self._cut: set[ThreadCall] = set()
-        self._failures: list[Callable[[], None]] = []
-        self._has_left = False
-        self._delays_stop = False
+        self._overdue_since: dict[ThreadCall, float] = {}  # when each call was first seen overdue, by `time.monotonic`
+        self._cut_off_calls: set[ThreadCall] = set()  # calls whose transactions are being ended
+        self._failure_reports: list[Callable[[], None]] = []  # called by `finish`
+        self._has_abandoned_threads = False
+        self._is_stop_delayed = False  # a task outlasts the drain of a process that was asked to stop
 
-    def observing(self) -> AbstractContextManager[None]:
+    def observe_gil(self) -> AbstractContextManager[None]:
         """Return the context in which a task that keeps the GIL is logged."""
-        return observed() if self._tasks and os.name == "posix" else nullcontext()
+        return run_observer() if self._task_subscribers and os.name == "posix" else nullcontext()
 
-    async def watch(self, drain: Callable[[], None]) -> Pause:
-        """Run until the workers have stopped waiting for their threads. `drain` begins the app's drain."""
-        while self._tasks:
-            await asyncio.sleep(_EVERY)
-            self._look(drain)
-            if (self._cut or self._delays_stop) and self._only_threads_are_left():
-                self._leave()
+    async def monitor(self, drain: Callable[[], None]) -> StepResult:
+        """Run until the workers have stopped waiting for their threads. `drain` starts the app's drain."""
+        while self._task_subscribers:
+            await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
+            self._check_overdue_calls(drain)
+            if (self._cut_off_calls or self._is_stop_delayed) and self._are_only_threads_left():
+                self._abandon_threads()
                 break
         return DONE
 
     def finish(self, code: int) -> None:
         """End the process, if a thread was stuck. `code` is the exit code of the app, which has ended."""
-        for report in self._failures:
+        for report in self._failure_reports:
             report()
-        self.restart.refused = self.restart.refused or code != 0
-        if self._has_left or (self.restart.wanted and not self.restart.refused):
+        self.restart.is_ruled_out = self.restart.is_ruled_out or code != 0
+        if self._has_abandoned_threads or (self.restart.is_wanted and not self.restart.is_ruled_out):
             dispatch.end_the_process(code)
 
-    def _look(self, drain: Callable[[], None]) -> None:
+    def _check_overdue_calls(self, drain: Callable[[], None]) -> None:
+        """Interrupt each call that is overdue by `INTERRUPT_GRACE_SECONDS`.
+
+        After twice that time it is stuck: start the drain and restart.
+        """
         now = time.monotonic()
-        before = self._overdue_since
+        was_overdue_since = self._overdue_since
         self._overdue_since = {}
-        self._delays_stop = False
-        for slot, call in self._built.offload.outliving.items():
-            kind = self._kind_of(slot)
-            outlasts_stop = slot.drained and self.restart.refused
-            if kind is None or not (slot.expired or outlasts_stop):
+        self._is_stop_delayed = False
+        for worker, call in self._built.offload.outliving_calls.items():
+            integration = self._integration_of(worker)
+            outlasts_stop = worker.is_drained and self.restart.is_ruled_out
+            if integration is None or not (worker.has_timed_out or outlasts_stop):
                 continue
-            since = before.get(call, now)
+            since = was_overdue_since.get(call, now)
             self._overdue_since[call] = since
-            if now - since < GRACE or call in self._cut:
+            if now - since < INTERRUPT_GRACE_SECONDS or call in self._cut_off_calls:
                 continue
             if outlasts_stop:  # not cut off yet, because it could still succeed without its writes
-                self._delays_stop = True
-            elif now - since >= 2 * GRACE:
-                self._tell_of_stuck(slot, call)
-                self.restart.wanted = True
-                dispatch.exit_with = self.restart.end
+                self._is_stop_delayed = True
+            elif now - since >= 2 * INTERRUPT_GRACE_SECONDS:
+                self._log_stuck_task(worker, call)
+                self.restart.is_wanted = True
+                dispatch.exit_with = self.restart.restart_or_exit
                 drain()
-                self._cut_off(kind, call)
-            elif (task := TASK_CALLS.get(slot)) is not None:
+                self._keep_ending_transactions(integration, call)
+            elif (task := TASK_CALLS.get(worker)) is not None:
                 task.interrupt()
 
-    def _tell_of_stuck(self, slot: Slot, call: ThreadCall) -> None:
+    def _log_stuck_task(self, worker: WorkerState, call: ThreadCall) -> None:
         logger.error(
             "%s: message %s is stuck %g s after its timeout, so this process drains and %s. With the option "
             'run_in="process", a time limit ends only that task. The thread is at:\n%s',
-            slot.subscriber,
-            slot.shown_ids(1),
-            2 * GRACE,
-            "ends" if self.restart.refused else "is replaced",
+            worker.subscriber,
+            worker.format_ids(1),
+            2 * INTERRUPT_GRACE_SECONDS,
+            "ends" if self.restart.is_ruled_out else "is replaced",
             stack_of(call.thread),
-            extra={"subscriber": slot.subscriber, "message_ids": slot.message_ids},
+            extra={"subscriber": worker.subscriber, "message_ids": worker.message_ids},
         )
 
-    def _kind_of(self, slot: Slot) -> Tasks | None:
-        return next((kind for one, kind in self._tasks if one.pump and slot in one.pump.worker_pool.slots), None)
+    def _integration_of(self, worker: WorkerState) -> TaskIntegration | None:
+        """Return the integration whose task this worker runs, or None for an ordinary handler."""
+        return next(
+            (
+                integration
+                for subscriber, integration in self._task_subscribers
+                if subscriber.pump and worker in subscriber.pump.worker_pool.workers
+            ),
+            None,
+        )
 
-    def _cut_off(self, kind: Tasks, call: ThreadCall) -> None:
-        def keep_cut_off() -> None:
+    def _keep_ending_transactions(self, integration: TaskIntegration, call: ThreadCall) -> None:
+        """Start a thread that ends the transactions of a call again and again, until the call has ended."""
+
+        def end_transactions_repeatedly() -> None:
             while not call.ended:  # it may get the lock that another stuck thread has just lost
-                kind.cut_off(call.thread)
-                time.sleep(_EVERY)
+                integration.end_transactions(call.thread)
+                time.sleep(_CHECK_INTERVAL_SECONDS)
 
-        if call not in self._cut:
-            self._cut.add(call)
-            threading.Thread(target=keep_cut_off, name="streamfw-cut-off", daemon=True).start()
+        if call not in self._cut_off_calls:
+            self._cut_off_calls.add(call)
+            threading.Thread(target=end_transactions_repeatedly, name="streamfw-cut-off", daemon=True).start()
 
-    def _only_threads_are_left(self) -> bool:
+    def _are_only_threads_left(self) -> bool:
         """Return whether every other handler has ended, or has used up the time to drain."""
-        outliving = self._built.offload.outliving
-        for one in self._built.subscribers:
-            for slot in one.pump.worker_pool.slots if one.pump else ():
-                is_overdue_task = slot.expired and slot in outliving and self._kind_of(slot) is not None
-                # A worker needs a turn of the loop to notice the drain's end. Until then, `_leave` would miss it.
-                has_noticed_drain = slot.drained and (slot in outliving or not slot.in_thread)
-                if not one.pump.worker_pool.stopping or (slot.busy and not (is_overdue_task or has_noticed_drain)):
+        outliving = self._built.offload.outliving_calls
+        for subscriber in self._built.subscribers:
+            for worker in subscriber.pump.worker_pool.workers if subscriber.pump else ():
+                is_overdue_task = (
+                    worker.has_timed_out and worker in outliving and self._integration_of(worker) is not None
+                )
+                # A worker needs an iteration of the event loop to notice the drain's end. Until then,
+                # `_abandon_threads` would miss it.
+                has_noticed_drain = worker.is_drained and (worker in outliving or not worker.in_thread)
+                if not subscriber.pump.worker_pool.is_stopping or (
+                    worker.is_busy and not (is_overdue_task or has_noticed_drain)
+                ):
                     return False
         return True
 
-    def _leave(self) -> None:
-        self._has_left = True
-        dispatch.exit_with = self.restart.end
-        timer = threading.Timer(LAST, self._end_at_last)
+    def _abandon_threads(self) -> None:
+        """Let the workers stop waiting for their threads and settle, and start the timer that ends the process."""
+        self._has_abandoned_threads = True
+        dispatch.exit_with = self.restart.restart_or_exit
+        timer = threading.Timer(EXIT_TIMEOUT_SECONDS, self._force_exit)
         timer.daemon = True
         timer.start()
-        for one, kind in self._tasks:
-            if one.pump is None:
+        for subscriber, integration in self._task_subscribers:
+            if subscriber.pump is None:
                 continue
-            for slot in one.pump.worker_pool.slots & self._built.offload.outliving.keys():
-                call = self._built.offload.outliving[slot]
-                left = _LeftThread(call, kind, self._failures, slot.expired)
-                self._cut_off(kind, call)
+            for worker in subscriber.pump.worker_pool.workers & self._built.offload.outliving_calls.keys():
+                call = self._built.offload.outliving_calls[worker]
+                abandoned = _AbandonedThread(call, integration, self._failure_reports, worker.has_timed_out)
+                self._keep_ending_transactions(integration, call)
                 call.left = True
-                slot.leave_thread(left)
+                worker.abandon_thread(abandoned)
 
-    def _end_at_last(self) -> None:
-        """Say what keeps the process, and end it even if standard error is a full pipe."""
+    def _force_exit(self) -> None:
+        """Report what keeps the process alive, and end it even if standard error is a full pipe."""
         try:
             report = threading.Thread(target=_report_threads, name="streamfw-last-report", daemon=True)
             report.start()
-            report.join(_REPORTING)
+            report.join(_REPORT_TIMEOUT_SECONDS)
         finally:
-            self.restart.end(1)
+            self.restart.restart_or_exit(1)
 
 
 def _report_threads() -> None:
-    """Does not log, because a stuck thread may own the log's lock."""
-    os.write(2, f"streamfw: the app has not closed in {LAST:g} s after a stuck task\n".encode())
+    """Write the stack of each thread to standard error. Logging is avoided, because a stuck thread may own its lock."""
+    os.write(2, f"streamfw: the app has not closed in {EXIT_TIMEOUT_SECONDS:g} s after a stuck task\n".encode())
     for thread in threading.enumerate():
         os.write(2, f"{name_and_stack(thread)}\n".encode(errors="replace"))
 
 
-class _LeftThread:
-    """See `LeftThread`. The report of a final failure is added to `failures`."""
+class _AbandonedThread:
+    """Adjusts the outcome of a message whose thread still runs, as a `AbandonedThread`.
 
-    def __init__(self, call: ThreadCall, kind: Tasks, failures: list[Callable[[], None]], expired: bool) -> None:
-        self._expired = expired
-        self.note = f"Its thread was ended with its process, at:\n{stack_of(call.thread)}"
-        self._kind = kind
-        self._failures = failures
+    For a final failure, a function that reports it is added to `failure_reports`.
+    """
 
-    def outcome(self, message: Delivery, usual: Outcome) -> Outcome:
+    def __init__(
+        self,
+        call: ThreadCall,
+        integration: TaskIntegration,
+        failure_reports: list[Callable[[], None]],
+        has_timed_out: bool,
+    ) -> None:
+        self._has_timed_out = has_timed_out
+        self.traceback_note = f"Its thread was ended with its process, at:\n{stack_of(call.thread)}"
+        self._integration = integration
+        self._failure_reports = failure_reports
+
+    def outcome_for(self, message: Delivery, usual_outcome: Outcome) -> Outcome:
         """Return the usual outcome, but without another attempt before the end of this process."""
-        if isinstance(usual, Release):  # it has outlasted the drain, within its timeout
-            return Retry(_LEAST_PAUSE, counted=False)
-        if isinstance(usual, Retry):
-            usual.after = max(usual.after or 0.0, _LEAST_PAUSE)
-        elif self._expired:
-            timeout = TimeoutError(f"the task ran longer than its timeout. {self.note}")
-            self._failures.append(partial(self._kind.failed, message, timeout))
+        if isinstance(usual_outcome, Release):  # it has outlasted the drain, within its timeout
+            return Retry(_MIN_RETRY_DELAY, counted=False)
+        if isinstance(usual_outcome, Retry):
+            usual_outcome.after = max(usual_outcome.after or 0.0, _MIN_RETRY_DELAY)
+        elif self._has_timed_out:
+            timeout = TimeoutError(f"the task ran longer than its timeout. {self.traceback_note}")
+            self._failure_reports.append(partial(self._integration.report_failure, message, timeout))
         else:
-            self._failures.append(partial(self._kind.failed, message, Cancelled("the task was cancelled")))
-        return usual
+            self._failure_reports.append(
+                partial(self._integration.report_failure, message, Cancelled("the task was cancelled"))
+            )
+        return usual_outcome

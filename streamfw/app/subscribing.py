@@ -1,8 +1,9 @@
 """The subscriptions of templates, which come and go while an app runs.
 
 Theory of operation
-    A subscription is an ordinary entry of `Built.subscribers`. It opens as a paused subscriber resumes, and leaves as a
-    subscriber pauses. Both steps run in tasks of the app, so a caller that is cancelled leaves nothing half done.
+    A subscription is an ordinary entry of `Built.subscribers`. It is opened in the way a paused subscriber resumes, and
+    closed in the way a subscriber pauses. Both steps run in tasks of the app, so a caller that is cancelled leaves
+    nothing half done.
 
     A failure ends only the subscription. Health shows it until a caller has got the error, or subscribes again.
 """
@@ -23,12 +24,12 @@ from streamfw.errors.endings import ends_app
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.cancellation import ended
 
-from .templates import Choice, choose, retire
+from .templates import TemplateChoice, choose_templates, retire_subscriber
 
 logger = logging.getLogger("streamfw")
 
 
-class _Run(Protocol):
+class _SubscribingRun(Protocol):
     """The part of `AppRun` that a subscription acts on."""
 
     started: bool
@@ -36,37 +37,43 @@ class _Run(Protocol):
     @property
     def draining(self) -> bool: ...
 
-    def add(self, one: BuiltSubscriber) -> None: ...
+    def add_subscriber(self, subscriber: BuiltSubscriber) -> None: ...
 
-    async def open_added(self, subscribers: list[BuiltSubscriber], patiently: bool) -> None: ...
+    async def open_added(self, subscribers: list[BuiltSubscriber], with_backoff: bool) -> None: ...
 
     def close_sources(self, subscribers: list[BuiltSubscriber]) -> None: ...
 
-    async def remove(self, one: BuiltSubscriber) -> None: ...
+    async def remove_subscriber(self, subscriber: BuiltSubscriber) -> None: ...
 
     def failed(self, error: BaseException) -> None: ...
 
 
-class Subscriptions:
-    """The subscriptions of one run, by `Choice.key`. `failures`: the errors that no caller has got yet, in words."""
+class TemplateSubscriptions:
+    """The subscriptions of templates in one run of an app.
 
-    def __init__(self, built: Built, run: _Run) -> None:
+    - `active`: those that have not ended, by `TemplateChoice.key`.
+    - `failures`: a text for each error that no caller has got yet, by the same key.
+    """
+
+    def __init__(self, built: Built, run: _SubscribingRun) -> None:
         self.built = built
         self.run = run
-        self.present: dict[Hashable, Subscribed] = {}
+        self.active: dict[Hashable, Subscribed] = {}
         self.failures: dict[Hashable, str] = {}
         self.tasks = Supervisor()
         self.context = copy_context()  # A drain must not inherit the transaction of a handler that has asked for it.
-        self.counting = threading.Lock()  # A thread that reads the metrics must never see a counter fall.
+        self.counters_lock = threading.Lock()  # A thread that reads the metrics must never see a counter fall.
 
     async def start(self, connected: Sequence[str], wait: float | None) -> None:
-        """Open those that the lifespan has asked for. Wait for them, unless their broker is away. After `wait` seconds,
-        they go on trying in the background, and health fails meanwhile."""
-        awaited: dict[asyncio.Task[None], Choice] = {}
-        for subscribed in self.present.values():
-            if subscribed._ending is None:
-                opening = subscribed._begin_opening(patiently=True)
-                if all(one.broker in connected for one in subscribed._subscribers):
+        """Open the subscriptions that the lifespan has requested, and wait for them unless their broker is unreachable.
+
+        After `wait` seconds, they go on trying in the background, and health fails meanwhile.
+        """
+        awaited: dict[asyncio.Task[None], TemplateChoice] = {}
+        for subscribed in self.active.values():
+            if subscribed._closing_task is None:
+                opening = subscribed._start_opening(with_backoff=True)
+                if all(subscriber.broker in connected for subscriber in subscribed._subscribers):
                     awaited[opening] = subscribed._choice
         if awaited:
             await asyncio.wait(awaited, timeout=wait)
@@ -74,14 +81,14 @@ class Subscriptions:
             if not opening.done():
                 self.failures.setdefault(choice.key, f"{choice.where} has not opened yet")
 
-    def begin_drain(self) -> None:
-        """Let all of them leave."""
-        for subscribed in self.present.values():
-            subscribed._begin_ending()
+    def start_drain(self) -> None:
+        """Start closing all subscriptions."""
+        for subscribed in self.active.values():
+            subscribed._start_closing()
 
     async def close(self) -> None:
-        """Return when all of them have left."""
-        self.begin_drain()
+        """Close all subscriptions, and wait until they have ended."""
+        self.start_drain()
         await self.tasks.wait()
 
 
@@ -89,13 +96,13 @@ class Subscribed:
     """A subscription of a `Template`, from `App.subscribe`. Begin it with ``await``, or with ``async with``, which also
     closes it."""
 
-    def __init__(self, owner: Subscriptions, handler: object, values: Mapping[str, object]) -> None:
+    def __init__(self, owner: TemplateSubscriptions, handler: object, values: Mapping[str, object]) -> None:
         self._owner = owner
-        self._choice: Choice = choose(owner.built, handler, values)
-        self._subscribers: list[BuiltSubscriber] = []
-        self._opening: asyncio.Task[None] | None = None
-        self._ending: asyncio.Task[None] | None = None
-        self._is_used = False
+        self._choice: TemplateChoice = choose_templates(owner.built, handler, values)
+        self._subscribers: list[BuiltSubscriber] = []  # set by `_register`, and empty again after the end
+        self._opening_task: asyncio.Task[None] | None = None
+        self._closing_task: asyncio.Task[None] | None = None
+        self._is_used = False  # it was awaited, entered or closed
         self._has_ended = asyncio.Event()
         self._failure: BaseException | None = None
 
@@ -109,9 +116,9 @@ class Subscribed:
         try:
             await self._register()
             if self._owner.run.started:
-                await asyncio.wait([self._begin_opening(patiently=False)])
+                await asyncio.wait([self._start_opening(with_backoff=False)])
         except BaseException:
-            self._begin_ending()
+            self._start_closing()
             raise
         if self._failure is not None:
             await self.wait()
@@ -119,11 +126,11 @@ class Subscribed:
             raise NotRunning(f"{self._choice.where} has not begun, because the app stops")
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         try:
             await self.close()
         except Exception:
-            if kind is None:  # The body's own error goes first, and the log has the subscription's.
+            if error_type is None:  # The body's own error goes first, and the log has the subscription's.
                 raise
 
     def __del__(self) -> None:
@@ -137,8 +144,8 @@ class Subscribed:
         handlers, it returns at once. Raises the error that has ended the subscription earlier, if there is one.
         """
         self._is_used = True
-        self._begin_ending()
-        if not any(one.pump.control.in_handler() for one in self._subscribers):
+        self._start_closing()
+        if not any(subscriber.pump.control.in_handler() for subscriber in self._subscribers):
             await self.wait()
 
     async def wait(self) -> None:
@@ -151,31 +158,32 @@ class Subscribed:
             raise self._failure
 
     async def _register(self) -> None:
+        """Add the subscribers to the run. First wait for an equal subscription that is still closing."""
         owner = self._owner
         choice = self._choice
-        while (earlier := owner.present.get(choice.key)) is not None:
-            if earlier._ending is None:
+        while (earlier := owner.active.get(choice.key)) is not None:
+            if earlier._closing_task is None:
                 raise ValueError(f"{choice.where} is subscribed in this process already: close that subscription first")
             await earlier._has_ended.wait()
-        if owner.run.draining or self._ending is not None:
+        if owner.run.draining or self._closing_task is not None:
             raise NotRunning(f"{choice.where} has not begun, because it was closed or the app stops")
 
-        self._subscribers = choice.subscribers()
-        owner.present[choice.key] = self
+        self._subscribers = choice.new_subscribers()
+        owner.active[choice.key] = self
         owner.failures.pop(choice.key, None)
-        for one in self._subscribers:
-            one.on_failure = self._fail
-            owner.run.add(one)
+        for subscriber in self._subscribers:
+            subscriber.on_failure = self._fail
+            owner.run.add_subscriber(subscriber)
 
-    def _begin_opening(self, patiently: bool) -> asyncio.Task[None]:
-        self._opening = self._owner.tasks.call(f"subscribing {self._choice.where}", self._open(patiently))
-        return self._opening
+    def _start_opening(self, with_backoff: bool) -> asyncio.Task[None]:
+        self._opening_task = self._owner.tasks.call(f"subscribing {self._choice.where}", self._open(with_backoff))
+        return self._opening_task
 
-    async def _open(self, patiently: bool) -> None:
+    async def _open(self, with_backoff: bool) -> None:
         try:
-            await self._owner.run.open_added(self._subscribers, patiently)
+            await self._owner.run.open_added(self._subscribers, with_backoff)
         except Exception as error:
-            if self._ending is None:
+            if self._closing_task is None:
                 self._fail(error)
         else:
             logger.info("%s: subscribed", self._choice.where)
@@ -184,6 +192,7 @@ class Subscribed:
                 self._owner.failures.pop(self._choice.key, None)
 
     def _fail(self, error: BaseException) -> None:
+        """End this subscription because of an error. An error that ends the app goes to the run instead."""
         if ends_app(error):  # Ctrl-C or `sys.exit` in a handler
             self._owner.run.failed(error)
         elif self._failure is None:
@@ -191,26 +200,27 @@ class Subscribed:
             text = f"{self._choice.where} has ended: {summary_of(error)}"
             self._owner.failures[self._choice.key] = text
             logger.error("%s", text)
-            self._begin_ending()
+            self._start_closing()
 
-    def _begin_ending(self) -> None:
-        if self._ending is not None:
+    def _start_closing(self) -> None:
+        if self._closing_task is not None:
             return
-        for one in self._subscribers:
-            one.has_left = True
+        for subscriber in self._subscribers:
+            subscriber.has_left = True
         self._owner.context.copy().run(self._owner.run.close_sources, self._subscribers)
-        self._ending = self._owner.tasks.spawn(f"unsubscribing {self._choice.where}", self._end())
+        self._closing_task = self._owner.tasks.spawn(f"unsubscribing {self._choice.where}", self._finish_closing())
 
-    async def _end(self) -> None:
+    async def _finish_closing(self) -> None:
+        """Cancel the opening, wait for the drains, and remove the subscribers from the run."""
         try:
-            await ended([self._opening] if self._opening else [])
-            for one in self._subscribers:
-                await self._owner.run.remove(one)
-                with self._owner.counting:
-                    retire(self._owner.built, one)
+            await ended([self._opening_task] if self._opening_task else [])
+            for subscriber in self._subscribers:
+                await self._owner.run.remove_subscriber(subscriber)
+                with self._owner.counters_lock:
+                    retire_subscriber(self._owner.built, subscriber)
         finally:
             if self._subscribers:
-                del self._owner.present[self._choice.key]
+                del self._owner.active[self._choice.key]
                 logger.info("%s: unsubscribed", self._choice.where)
             self._subscribers = []
             self._has_ended.set()

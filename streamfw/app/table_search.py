@@ -1,4 +1,8 @@
-"""Asks the servers where the tables are that the build could not place. See `build.table_homes`."""
+"""Queries the servers for the tables *in doubt*: own tables that may be in the default broker's database or in the
+store.
+
+A build does no I/O, so it cannot decide that. The app builds again with the result.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +14,19 @@ from streamfw.engine.assembly.built import Built
 logger = logging.getLogger("streamfw")
 
 
-async def tables_in_store(built: Built) -> set[str]:
+async def find_tables_in_store(built: Built) -> set[str]:
     """Return the tables in doubt that the store has and the default broker lacks. Raises `BrokerError`."""
     if built.store is None or not built.tables.in_doubt:
         return set()
     async with built.brokers[built.store].connect() as store:
-        candidates = [one for one in built.tables.in_doubt if await FindsTables.of(store).has_table(one)]
+        candidates = [
+            queue_table for queue_table in built.tables.in_doubt if await FindsTables.of(store).has_table(queue_table)
+        ]
     if not candidates:
         return set()
     async with built.brokers["default"].connect() as default:
-        twice = {one.table for one in candidates if await FindsTables.of(default).has_table(one)}
-    for table in sorted(twice):
+        in_both = {candidate.table for candidate in candidates if await FindsTables.of(default).has_table(candidate)}
+    for table in sorted(in_both):
         text = "table %r is in the default broker's database and in the store; for the store's, write broker=%r"
         logger.warning(text, table, built.store)
-    return {one.table for one in candidates} - twice
+    return {candidate.table for candidate in candidates} - in_both

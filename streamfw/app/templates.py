@@ -1,4 +1,8 @@
-"""Checks the arguments of `App.subscribe`, and tells which template a name belongs to."""
+"""Checks the arguments of `App.subscribe`, and finds the template that a queue or topic belongs to.
+
+A template is a name with placeholders. Each subscription fills them with values. A template's *models* are subscribers
+that never run, but describe its subscriptions and keep the counters of those that have ended.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +14,26 @@ from streamfw.broker import Subscription
 from streamfw.contracts.subscription import NoPump
 from streamfw.engine.assembly.built import Built, BuiltSubscriber, BuiltTemplate
 from streamfw.engine.assembly.selection import short_name
-from streamfw.engine.runtime.state.plan import Counters
+from streamfw.engine.runtime.state.plan import PumpCounters
 from streamfw.errors import NotRunning
 from streamfw.inbox import Inbox
 from streamfw.message import ON_DEAD_LETTER
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Declaration
-from streamfw.vocabulary.template import filled, placeholders_in, shape_of, text_of_value, value_as, values_in
+from streamfw.vocabulary.template import (
+    convert_value,
+    fill_placeholders,
+    placeholders_in,
+    shape_of,
+    text_of_value,
+    values_in,
+)
 
-_RESERVED: Final = ("streamfw.", "outbox.", "schedule.", ON_DEAD_LETTER, "amq.", "__")  # the last two by servers
+# Servers reserve the last two.
+_RESERVED_PREFIXES: Final = ("streamfw.", "outbox.", "schedule.", ON_DEAD_LETTER, "amq.", "__")
 
 
-class Choice(NamedTuple):
+class TemplateChoice(NamedTuple):
     """The templates of one handler, with checked values. `where` names them in errors."""
 
     templates: list[BuiltTemplate]
@@ -33,66 +45,84 @@ class Choice(NamedTuple):
         """Equal for two calls that ask for the same subscription."""
         return id(self.templates[0]), self.where
 
-    def subscribers(self) -> list[BuiltSubscriber]:
-        """Return new subscribers. Pass each to `retire` in the end."""
-        return [one for template in self.templates for one in template.fill(self.values)]
+    def new_subscribers(self) -> list[BuiltSubscriber]:
+        """Return new subscribers. Pass each to `retire_subscriber` in the end."""
+        return [subscriber for template in self.templates for subscriber in template.fill(self.values)]
 
 
-def choose(built: Built, handler: object, given: Mapping[str, object]) -> Choice:
-    """Raises `ValueError`, `TypeError`, or `NotRunning` for a template that the configuration leaves out."""
-    of_handler = [one for one in built.templates if _means(handler, one.declaration)]
-    if not of_handler:
+def choose_templates(built: Built, handler: object, arguments: Mapping[str, object]) -> TemplateChoice:
+    """Return the handler's templates whose placeholders are exactly the keys of `arguments`, with the checked values.
+
+    Raises `ValueError`, `TypeError`, or `NotRunning` for a template that the configuration leaves out.
+    """
+    candidates = [template for template in built.templates if _refers_to(handler, template.declaration)]
+    if not candidates:
         shown = name_of(handler) if callable(handler) else repr(handler)
         raise ValueError(f"{shown} has no Template in this app: mark it with @subscriber(Template(..)), for App(..)")
-    templates = [one for one in of_handler if set(placeholders_in(one.template.name)) == set(given)]
-    d = (templates or of_handler)[0].declaration
+    templates = [template for template in candidates if set(placeholders_in(template.template.name)) == set(arguments)]
+    declaration = (templates or candidates)[0].declaration
     if not templates:
         raise TypeError(
-            f"{d.where} needs {', '.join(placeholders_in(d.name))}, and got {', '.join(given) or 'nothing'}"
+            f"{declaration.where} needs {', '.join(placeholders_in(declaration.name))}, and got "
+            f"{', '.join(arguments) or 'nothing'}"
         )
     if not templates[0].models:
-        raise NotRunning(f"{d.where} does not run in this process, because of the setting `only` or `enabled`")
+        raise NotRunning(
+            f"{declaration.where} does not run in this process, because of the setting `only` or `enabled`"
+        )
 
-    values = {placeholder: text_of_value(placeholder, value) for placeholder, value in given.items()}
-    where = f"{d.handler_name}({filled(d.name, values)!r})"
+    values = {placeholder: text_of_value(placeholder, value) for placeholder, value in arguments.items()}
+    where = f"{declaration.handler_name}({fill_placeholders(declaration.name, values)!r})"
     for template in templates:
-        if mistake := next(_mistakes(built, template, values), None):
+        if mistake := next(_value_mistakes(built, template, values), None):
             raise ValueError(f"{where}: {mistake}: choose another value")
         for case in (case for model in template.models for case in model.handlers):
-            for placeholder, kind in case.compiled.template_values:
-                value_as(placeholder, kind, values)
-    return Choice(templates, values, where)
+            for placeholder, value_type in case.compiled.template_values:
+                convert_value(placeholder, value_type, values)
+    return TemplateChoice(templates, values, where)
 
 
-def _means(handler: object, d: Declaration) -> bool:
-    return handler in (d.handler, d.handler_name, short_name(d)) or (d.switch is not None and handler is d.switch.owner)
+def _refers_to(handler: object, declaration: Declaration) -> bool:
+    """Return whether `handler` is the declaration's function, its full or short name, or its `Switch`."""
+    return handler in (declaration.handler, declaration.handler_name, short_name(declaration)) or (
+        declaration.switch is not None and handler is declaration.switch.owner
+    )
 
 
-def _mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, str]) -> Iterator[str]:
+def _value_mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, str]) -> Iterator[str]:
     """Yield why these values would read messages that are meant for something else, or cannot be read."""
     broker = template.declaration.broker
-    name = filled(template.template.name, values)
-    if name.startswith(_RESERVED) and not template.template.name.startswith(_RESERVED):
+    name = fill_placeholders(template.template.name, values)
+    if name.startswith(_RESERVED_PREFIXES) and not template.template.name.startswith(_RESERVED_PREFIXES):
         yield "the name is reserved"
     if (routes := built.publish_paths[broker].routes) and routes.table_of(name):
         yield "the name belongs to a table"
-    if any(model.place_of(target) == (broker, name) for model in template.models for target in model.targets()):
+    if any(model.destination_of(target) == (broker, name) for model in template.models for target in model.targets()):
         yield "the handler publishes to that name"
 
-    fixed = [one.subscription for one in built.declared() if one.broker == broker]
-    fixed += [one.subscription for one in built.left_out if one.broker == broker]
-    if any(name in (one.name, one.dead_letter, one.listed_at) for one in fixed):
+    subscriptions = [subscriber.subscription for subscriber in built.declared() if subscriber.broker == broker]
+    subscriptions += [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]
+    if any(
+        name in (subscription.name, subscription.dead_letter, subscription.listed_at) for subscription in subscriptions
+    ):
         yield "the name belongs to another subscriber, or to dead letters"
     for other in built.templates:
-        if other.declaration.broker == broker and _goes_before(other, template) and values_in(name, other.template):
+        if (
+            other.declaration.broker == broker
+            and _takes_precedence(other, template)
+            and values_in(name, other.template)
+        ):
             yield f"the name belongs to {other.declaration.where}"
-    for one in template.describe(values):
-        if one.unusable and template.models:
-            yield one.unusable
+    for subscriber in template.describe(values):
+        if subscriber.unusable and template.models:
+            yield subscriber.unusable
 
 
-def _goes_before(other: BuiltTemplate, own: BuiltTemplate) -> bool:
-    """Of two templates that can give a name, the longer one has it. Equal templates are two groups of that name."""
+def _takes_precedence(other: BuiltTemplate, own: BuiltTemplate) -> bool:
+    """Return whether `other` owns the names that both templates can give. The longer template does.
+
+    Equal templates are two groups of that name, so neither takes precedence.
+    """
     other_shape = shape_of(other.template)
     own_shape = shape_of(own.template)
     return other_shape != own_shape and len(other_shape) >= len(own_shape)
@@ -100,28 +130,30 @@ def _goes_before(other: BuiltTemplate, own: BuiltTemplate) -> bool:
 
 def subscriptions_for(built: Built, broker: str, name: str) -> list[Subscription]:
     """Return the subscriptions that the templates at a broker would have for a name, or for its dead letters."""
-    found: list[Subscription] = []
+    subscriptions: list[Subscription] = []
     for template in built.templates:
         values = values_in(name, template.template) or values_in(name.removesuffix(".dead"), template.template)
-        if values and template.declaration.broker == broker and not any(_mistakes(built, template, values)):
-            found += [one.subscription for one in template.describe(values)]
-    return found
+        if values and template.declaration.broker == broker and not any(_value_mistakes(built, template, values)):
+            subscriptions += [subscriber.subscription for subscriber in template.describe(values)]
+    return subscriptions
 
 
-def finder_at(built: Built, broker: str) -> Callable[[str], list[Subscription]] | None:
-    """Return `Place.of_templates`."""
-    if any(one.declaration.broker == broker for one in built.templates):
+def subscription_finder_at(built: Built, broker: str) -> Callable[[str], list[Subscription]] | None:
+    """Return `subscriptions_for` for one broker, as `Place.of_templates` needs it. None if it has no templates."""
+    if any(template.declaration.broker == broker for template in built.templates):
         return partial(subscriptions_for, built, broker)
     return None
 
 
-def retire(built: Built, one: BuiltSubscriber) -> None:
-    """Remove a subscription that has left. Its model keeps its counts."""
-    assert one.model is not None
-    built.subscribers[:] = [other for other in built.subscribers if other is not one]
-    one.model.earlier = Counters.sum((one.model.earlier, one.earlier, one.pump.counters))
-    one.model.pump.worker_pool.timeouts += one.pump.worker_pool.timeouts
-    one.subscription.pump = NoPump()  # A connection may remember the subscription.
-    for layer in one.using.middleware:
+def retire_subscriber(built: Built, subscriber: BuiltSubscriber) -> None:
+    """Remove the subscriber of a subscription that has ended. Its counters are added to its model's."""
+    assert subscriber.model is not None
+    built.subscribers[:] = [other for other in built.subscribers if other is not subscriber]
+    subscriber.model.earlier = PumpCounters.sum(
+        (subscriber.model.earlier, subscriber.earlier, subscriber.pump.counters)
+    )
+    subscriber.model.pump.worker_pool.timeouts += subscriber.pump.worker_pool.timeouts
+    subscriber.subscription.pump = NoPump()  # A connection may remember the subscription.
+    for layer in subscriber.using.middleware:
         if isinstance(layer, Inbox):
-            layer._forget_subscriber(one.using)
+            layer._forget_subscriber(subscriber.using)

@@ -1,4 +1,8 @@
-"""Finds the changes between two documents of an app that break other services."""
+"""Finds the changes between two AsyncAPI documents of an app that break other services.
+
+This module matches the operations, messages and headers of both versions, and `compatibility` compares their schemas.
+Throughout, `sent` is True for messages that the app writes, and False for those that it reads.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from .compatibility import Comparison
+from .compatibility import SchemaComparison
 from .reading import Document, DocumentError, Message, Operation, Schema
 
 
@@ -16,110 +20,144 @@ def breaking_changes(old: object, new: object) -> list[str]:
     Operations are matched by broker and name, so renaming a handler or a class changes nothing. Raises `DocumentError`.
     """
     try:
-        return list(dict.fromkeys(_Versions(Document(old), Document(new)).changes()))
+        return list(dict.fromkeys(_DocumentDiff(Document(old), Document(new)).changes()))
     except RecursionError:
         raise DocumentError("it is nested too deeply, or contains itself") from None
 
 
-class _Versions:
+class _DocumentDiff:
+    """Compares the operations of an old and a new document. Each method produces a sentence per breaking change."""
+
     def __init__(self, old: Document, new: Document) -> None:
         self._old = old
         self._new = new
 
     def changes(self) -> Iterator[str]:
-        for (action, broker, name), before in sorted(self._old.places.items()):
+        """Yield the breaking changes for each queue or topic of the old document, with the services that
+        they affect.
+        """
+        for (action, broker, name), old_operations in sorted(self._old.operations_by_target.items()):
             sent = action == "send"
-            now = self._new.places.get((action, broker, name)) if sent else self._new.subscribers(broker, name)
-            place = repr(name) if broker == "default" else f"{name!r} on broker {broker!r}"
-            if not now:
-                found = ["the app no longer publishes there" if sent else "the app no longer subscribes to it"]
+            new_operations = (
+                self._new.operations_by_target.get((action, broker, name))
+                if sent
+                else self._new.subscribers(broker, name)
+            )
+            location = repr(name) if broker == "default" else f"{name!r} on broker {broker!r}"
+            if not new_operations:
+                problems = ["the app no longer publishes there" if sent else "the app no longer subscribes to it"]
             else:
-                found = list(
-                    self._sending(before, now)
+                problems = list(
+                    self._sending_changes(old_operations, new_operations)
                     if sent
-                    else self._receiving(name, self._old.subscribers(broker, name), now)
+                    else self._receiving_changes(name, self._old.subscribers(broker, name), new_operations)
                 )
-            yield from (f"{'readers of' if sent else 'publishers to'} {place}: {text}" for text in found)
+            yield from (f"{'readers of' if sent else 'publishers to'} {location}: {text}" for text in problems)
 
-    def _sending(self, before: Sequence[Operation], now: Sequence[Operation]) -> Iterator[str]:
-        old = [message for one in before for message in self._old.messages(one)]
-        return self._messages(old, [message for one in now for message in self._new.messages(one)], sent=True)
+    def _sending_changes(
+        self, old_operations: Sequence[Operation], new_operations: Sequence[Operation]
+    ) -> Iterator[str]:
+        old = [message for operation in old_operations for message in self._old.messages(operation)]
+        return self._compare_messages(
+            old, [message for operation in new_operations for message in self._new.messages(operation)], sent=True
+        )
 
-    def _receiving(self, name: str, before: Sequence[Operation], now: Sequence[Operation]) -> Iterator[str]:
-        ways = sorted({_way_in(one, name) for one in now})
-        for way in sorted({_way_in(one, name) for one in before}.difference(ways)):
-            yield f"the app now reads {' and '.join(ways)} (before: {way})"
-        yield from self._accepted_messages(before, now)
-        routes = {route for one in now for route in one.routes}
-        for route in (route for one in before for route in one.routes if route not in routes):
+    def _receiving_changes(
+        self, name: str, old_operations: Sequence[Operation], new_operations: Sequence[Operation]
+    ) -> Iterator[str]:
+        """Yield the changes for publishers: of the way in, the accepted messages, the routes and the replies."""
+        entry_points = sorted({_describe_entry_point(operation, name) for operation in new_operations})
+        for entry_point in sorted(
+            {_describe_entry_point(operation, name) for operation in old_operations}.difference(entry_points)
+        ):
+            yield f"the app now reads {' and '.join(entry_points)} (before: {entry_point})"
+        yield from self._accepted_message_changes(old_operations, new_operations)
+        routes = {route for operation in new_operations for route in operation.routes}
+        for route in (route for operation in old_operations for route in operation.routes if route not in routes):
             yield f"the key {route.key!r} of exchange {route.exchange!r} no longer leads there"
-        yield from self._replies(before, now)
+        yield from self._reply_changes(old_operations, new_operations)
 
-    def _accepted_messages(self, before: Sequence[Operation], now: Sequence[Operation]) -> Iterator[str]:
-        """If both versions have a switch, its messages are compared case by case."""
-        compared = now
-        if any(one.case for one in before) and any(one.case for one in now):
-            yield from self._cases(before, now)
-            compared = [one for one in now if one.case is None]
-        for accepted in _by_subscriber(self._new, compared):
-            yield from self._accepting(_by_subscriber(self._old, before), accepted)
+    def _accepted_message_changes(
+        self, old_operations: Sequence[Operation], new_operations: Sequence[Operation]
+    ) -> Iterator[str]:
+        """Yield the messages that a new subscriber no longer accepts. Two switches are compared case by case."""
+        compared = new_operations
+        if any(operation.case for operation in old_operations) and any(operation.case for operation in new_operations):
+            yield from self._case_changes(old_operations, new_operations)
+            compared = [operation for operation in new_operations if operation.case is None]
+        for accepted in _messages_by_subscriber(self._new, compared):
+            yield from self._acceptance_problems(_messages_by_subscriber(self._old, old_operations), accepted)
 
-    def _replies(self, before: Sequence[Operation], now: Sequence[Operation]) -> Iterator[str]:
-        old = [message for one in before for message in self._old.messages(one.reply)]
-        old_cases = [one.case for one in before if one.case]
-        asked = [one for one in now if not (one.case and old_cases) or one.case in old_cases]  # not the added cases
-        new = [message for one in asked for message in self._new.messages(one.reply)]
-        if old and not new:
+    def _reply_changes(self, old_operations: Sequence[Operation], new_operations: Sequence[Operation]) -> Iterator[str]:
+        old_replies = [message for operation in old_operations for message in self._old.messages(operation.reply)]
+        old_cases = [operation.case for operation in old_operations if operation.case]
+        # Without the added cases.
+        compared = [
+            operation
+            for operation in new_operations
+            if not (operation.case and old_cases) or operation.case in old_cases
+        ]
+        new_replies = [message for operation in compared for message in self._new.messages(operation.reply)]
+        if old_replies and not new_replies:
             yield "the app no longer replies"
-        elif old:
-            yield from (f"in the reply, {text}" for text in self._messages(old, new, sent=True))
+        elif old_replies:
+            yield from (f"in the reply, {text}" for text in self._compare_messages(old_replies, new_replies, sent=True))
 
-    def _accepting(self, before: Sequence[Sequence[Message]], accepted: Sequence[Message]) -> list[str]:
-        """Every subscriber gets every message, so publishers already satisfied each of the old ones."""
-        return min((list(self._messages(old, accepted, sent=False)) for old in before), key=len)
+    def _acceptance_problems(
+        self, old_subscribers: Sequence[Sequence[Message]], accepted: Sequence[Message]
+    ) -> list[str]:
+        """Return the problems of `accepted` with the closest of the old subscribers, each given by its messages.
 
-    def _cases(self, before: Sequence[Operation], now: Sequence[Operation]) -> Iterator[str]:
-        for case in (one.case for one in before if one.case):
-            old = [self._old.messages(one) for one in before if one.case == case]
-            new = [self._new.messages(one) for one in now if one.case == case]
+        One fitting subscriber is enough. Every subscriber gets every message, so publishers already satisfied each of
+        the old ones.
+        """
+        return min((list(self._compare_messages(old, accepted, sent=False)) for old in old_subscribers), key=len)
+
+    def _case_changes(self, old_operations: Sequence[Operation], new_operations: Sequence[Operation]) -> Iterator[str]:
+        for case in (operation.case for operation in old_operations if operation.case):
+            old = [self._old.messages(operation) for operation in old_operations if operation.case == case]
+            new = [self._new.messages(operation) for operation in new_operations if operation.case == case]
             if not new:
                 yield f"the app no longer has the case {case.name!r} by {case.by}"
             for accepted in new:
-                yield from (f"in the case {case.name!r}, {text}" for text in self._accepting(old, accepted))
+                yield from (f"in the case {case.name!r}, {text}" for text in self._acceptance_problems(old, accepted))
 
-    def _messages(self, old: Sequence[Message], new: Sequence[Message], *, sent: bool) -> Iterator[str]:
+    def _compare_messages(self, old: Sequence[Message], new: Sequence[Message], *, sent: bool) -> Iterator[str]:
         """Yield the problems of each written message with the closest one that is read."""
         old = _as_unions(old)
         new = _as_unions(new)
         for written in new if sent else old:
             pairs = [(read, written) if sent else (written, read) for read in (old if sent else new)]
-            yield from min((self._message(*pair, sent=sent) for pair in pairs), key=len)
+            yield from min((self._compare_message(*pair, sent=sent) for pair in pairs), key=len)
 
-    def _message(self, old: Message, new: Message, *, sent: bool) -> list[str]:
-        comparison = Comparison(self._old, self._new, sent=sent)
+    def _compare_message(self, old: Message, new: Message, *, sent: bool) -> list[str]:
+        """Return the problems with the headers, content type and payload of one message."""
+        comparison = SchemaComparison(self._old, self._new, sent=sent)
         # Every header is text, so one that is read as plain text takes what any other type took.
-        texts = {name: one for name, one in new.headers.properties.items() if one == Schema(type="string")}
-        headers = old.headers if sent else replace(old.headers, properties=old.headers.properties | texts)
-        found = comparison.problems(headers, new.headers, "headers")
+        text_headers = {
+            name: schema for name, schema in new.headers.properties.items() if schema == Schema(type="string")
+        }
+        headers = old.headers if sent else replace(old.headers, properties=old.headers.properties | text_headers)
+        problems = comparison.problems(headers, new.headers, "headers")
         if not sent and self._new.resolved(new.payload).format == "binary":
-            return found  # bytes take every body
-        before = old.content_type or self._old.content_type
-        now = new.content_type or self._new.content_type
-        if before != now:
-            found.append(f"the content type is now {now} (before: {before})")
+            return problems  # bytes take every body
+        old_content_type = old.content_type or self._old.content_type
+        new_content_type = new.content_type or self._new.content_type
+        if old_content_type != new_content_type:
+            problems.append(f"the content type is now {new_content_type} (before: {old_content_type})")
         if old.decoded is not None and new.decoded is not None:
-            found += comparison.problems(old.decoded, new.decoded, "payload")
-        return found + comparison.problems(old.payload, new.payload, "payload")
+            problems += comparison.problems(old.decoded, new.decoded, "payload")
+        return problems + comparison.problems(old.payload, new.payload, "payload")
 
 
-def _by_subscriber(document: Document, operations: Sequence[Operation]) -> list[list[Message]]:
+def _messages_by_subscriber(document: Document, operations: Sequence[Operation]) -> list[list[Message]]:
     """Return the messages that each subscriber accepts. Cases count together, like the members of a union."""
-    plain = [document.messages(one) for one in operations if one.case is None]
-    of_cases = [message for one in operations if one.case for message in document.messages(one)]
+    plain = [document.messages(operation) for operation in operations if operation.case is None]
+    of_cases = [message for operation in operations if operation.case for message in document.messages(operation)]
     return [*plain, of_cases] if of_cases else plain
 
 
-def _way_in(operation: Operation, name: str) -> str:
+def _describe_entry_point(operation: Operation, name: str) -> str:
     """Describe where publishers must put a message. Objects of one name but of different kinds are not connected."""
     source = operation.source
     if source.table is not None:
@@ -133,9 +171,14 @@ def _as_unions(messages: Sequence[Message]) -> list[Message]:
     """Join the messages that differ only in their payload, so that they compare like the members of a union."""
     groups: list[tuple[Message, list[Schema]]] = []
     for message in messages:
-        rest = replace(message, payload=Schema())
-        if (payloads := next((found for other, found in groups if other == rest), None)) is None:
-            groups.append((rest, [message.payload]))
+        envelope = replace(message, payload=Schema())
+        if (
+            payloads := next((schemas for other_envelope, schemas in groups if other_envelope == envelope), None)
+        ) is None:
+            groups.append((envelope, [message.payload]))
         else:
             payloads.append(message.payload)
-    return [replace(rest, payload=found[0] if len(found) == 1 else Schema(any_of=found)) for rest, found in groups]
+    return [
+        replace(envelope, payload=schemas[0] if len(schemas) == 1 else Schema(any_of=schemas))
+        for envelope, schemas in groups
+    ]

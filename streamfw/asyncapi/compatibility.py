@@ -1,4 +1,4 @@
-"""Compares two versions of a schema.
+"""Compares two versions of a JSON Schema, and describes the changes that break its users.
 
 Theory of operation
     Every value that the writer's schema allows must fit the reader's. For messages that the app sends, the new version
@@ -23,121 +23,150 @@ from .reading import Document, DocumentError, Schema
 _Problem: TypeAlias = tuple[str, str]  # a path within the value, and a sentence
 _ANY: Final = Schema()
 _FIELDS: Final = fields(Schema)
-_KEYWORDS: Final = {one.name: one.encode_name for one in _FIELDS}
-_TYPES: Final[dict[type, str]] = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
+_KEYWORDS: Final = {field.name: field.encode_name for field in _FIELDS}  # the JSON keyword for each field of `Schema`
+_JSON_TYPES: Final[dict[type, str]] = {
+    type(None): "null",
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "string",
+}
+# Each entry has a sign, +1 for a lower limit and -1 for an upper one, and the fields of `Schema` with that limit.
 _LIMITS: Final = (
     (1, ("minimum", "exclusive_minimum")),
     (-1, ("maximum", "exclusive_maximum")),
-    *((1, (f"min_{what}",)) for what in ("length", "items", "properties")),
-    *((-1, (f"max_{what}",)) for what in ("length", "items", "properties")),
+    *((1, (f"min_{unit}",)) for unit in ("length", "items", "properties")),
+    *((-1, (f"max_{unit}",)) for unit in ("length", "items", "properties")),
 )
 
 
-class Comparison:
+class SchemaComparison:
     """Compares schemas of two documents. `sent`: the app writes these values. Otherwise it reads them."""
 
     def __init__(self, old: Document, new: Document, *, sent: bool) -> None:
-        self._sent = sent
-        self._writing, self._reading = (new, old) if sent else (old, new)
-        self._known: dict[tuple[int, int], list[_Problem]] = {}
+        self._is_sent = sent
+        self._writer_document, self._reader_document = (new, old) if sent else (old, new)
+        # By the `id` of the writer's and the reader's schema.
+        self._problems_by_pair: dict[tuple[int, int], list[_Problem]] = {}
 
     def problems(self, old: Schema, new: Schema, path: str) -> list[str]:
         """Return the breaking changes as sentences that begin with `path`."""
-        found = self._fit(new, old) if self._sent else self._fit(old, new)
-        return [f"{path}{within} {text}" for within, text in found]
+        problems = self._compare(new, old) if self._is_sent else self._compare(old, new)
+        return [f"{path}{subpath} {text}" for subpath, text in problems]
 
-    def _fit(self, writer: Schema, reader: Schema, path: str = "") -> list[_Problem]:
-        writer = self._writing.resolved(writer)
-        reader = self._reading.resolved(reader)
+    def _compare(self, writer: Schema, reader: Schema, path: str = "") -> list[_Problem]:
+        """Return the problems of reading the writer's values with the reader's schema, under `path`."""
+        writer = self._writer_document.resolved(writer)
+        reader = self._reader_document.resolved(reader)
         pair = id(writer), id(reader)
-        if pair not in self._known:
-            self._known[pair] = []  # where a type contains itself, its other fields decide
-            options = list(_alternatives(reader, self._reading))
-            written = list(_alternatives(writer, self._writing))
-            self._known[pair] = [each for one in written for each in self._fit_one(one, options, len(written) == 1)]
-        return [(path + within, text) for within, text in self._known[pair]]
+        if pair not in self._problems_by_pair:
+            self._problems_by_pair[pair] = []  # where a type contains itself, its other fields decide
+            readable = list(_alternatives(reader, self._reader_document))
+            written = list(_alternatives(writer, self._writer_document))
+            self._problems_by_pair[pair] = [
+                problem
+                for alternative in written
+                for problem in self._compare_alternative(alternative, readable, len(written) == 1)
+            ]
+        return [(path + subpath, text) for subpath, text in self._problems_by_pair[pair]]
 
-    def _fit_one(self, writer: Schema, options: list[Schema], alone: bool) -> list[_Problem]:
-        similar = [one for one in options if _may_hold(one, writer)]
-        if not (alone and len(options) == 1):
-            similar = [one for one in similar if not self._other_tag(writer, one)]
+    def _compare_alternative(self, writer: Schema, options: list[Schema], is_only_alternative: bool) -> list[_Problem]:
+        """Return the problems of one alternative of the writer with the closest of the reader's `options`."""
+        similar = [option for option in options if _is_same_type(option, writer)]
+        if not (is_only_alternative and len(options) == 1):
+            similar = [option for option in similar if not self._have_different_tags(writer, option)]
         if similar:
-            return min((list(self._constraints(writer, one)) for one in similar), key=len)
-        if self._sent:
-            return [("", f"may now be {_named([writer])} (before: {_named(options)})")]
-        return [("", f"may no longer be {_named([writer])} (now: {_named(options)})")]
+            return min((list(self._compare_constraints(writer, option)) for option in similar), key=len)
+        if self._is_sent:
+            return [("", f"may now be {_describe_options([writer])} (before: {_describe_options(options)})")]
+        return [("", f"may no longer be {_describe_options([writer])} (now: {_describe_options(options)})")]
 
-    def _other_tag(self, writer: Schema, reader: Schema) -> bool:
+    def _have_different_tags(self, writer: Schema, reader: Schema) -> bool:
         """Return whether two objects are different members of a tagged union."""
         for name in writer.properties.keys() & reader.properties.keys():
-            ours = [one.const for one in _alternatives(writer.properties[name], self._writing)]
-            theirs = [one.const for one in _alternatives(reader.properties[name], self._reading)]
-            if len(ours) == len(theirs) == 1 and UNSET not in (*ours, *theirs) and ours != theirs:
+            writer_tags = [
+                alternative.const for alternative in _alternatives(writer.properties[name], self._writer_document)
+            ]
+            reader_tags = [
+                alternative.const for alternative in _alternatives(reader.properties[name], self._reader_document)
+            ]
+            if (
+                len(writer_tags) == len(reader_tags) == 1
+                and UNSET not in (*writer_tags, *reader_tags)
+                and writer_tags != reader_tags
+            ):
                 return True
         return False
 
-    def _constraints(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
+    def _compare_constraints(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
+        """Yield the constraints of the reader that the writer may violate. Both schemas have compatible types."""
         if _satisfies(writer.const, reader):
             return
         for sign, names in _LIMITS:
             if _tightness(writer, sign, names) < _tightness(reader, sign, names):
-                yield self._changed(writer, reader, *names)
+                yield self._describe_change(writer, reader, *names)
         for name in ("format", "timezone", "pattern", "content_encoding"):
             if getattr(reader, name) not in (None, getattr(writer, name)):
-                yield self._changed(writer, reader, name)
+                yield self._describe_change(writer, reader, name)
         if reader.multiple_of and (not writer.multiple_of or writer.multiple_of % reader.multiple_of):
-            yield self._changed(writer, reader, "multiple_of")
+            yield self._describe_change(writer, reader, "multiple_of")
         if reader.type == "object":
-            yield from self._fields(writer, reader)
+            yield from self._compare_fields(writer, reader)
         elif reader.type == "array":
-            yield from self._items(writer.items or _ANY, reader.items or _ANY)
+            yield from self._compare_items(writer.items or _ANY, reader.items or _ANY)
 
-    def _changed(self, writer: Schema, reader: Schema, *names: str) -> _Problem:
+    def _describe_change(self, writer: Schema, reader: Schema, *names: str) -> _Problem:
+        """Return the problem that the keywords in `names` have changed, with their old and new values."""
         old, new = (
-            ", ".join(f"{_KEYWORDS[n]} {getattr(one, n)}" for n in names if getattr(one, n) is not None)
-            for one in ((reader, writer) if self._sent else (writer, reader))
+            ", ".join(
+                f"{_KEYWORDS[name]} {getattr(schema, name)}" for name in names if getattr(schema, name) is not None
+            )
+            for schema in ((reader, writer) if self._is_sent else (writer, reader))
         )
         return "", f"now has {new or f'no {_KEYWORDS[names[0]]}'} (before: {old or 'none'})"
 
-    def _fields(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
+    def _compare_fields(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
         for name in {**reader.properties, **dict.fromkeys(reader.required), **writer.properties}:
-            yield from self._field(name, writer, reader)
-        if reader.additional_properties is False and writer.additional_properties is not False and not self._sent:
+            yield from self._compare_field(name, writer, reader)
+        if reader.additional_properties is False and writer.additional_properties is not False and not self._is_sent:
             yield "", "may no longer have unknown fields"
         if not writer.properties:  # a mapping
-            yield from self._fit(_values(writer), _values(reader), ".*")
-            yield from self._fit(writer.property_names or _ANY, reader.property_names or _ANY, ".<key>")
+            yield from self._compare(_value_schema(writer), _value_schema(reader), ".*")
+            yield from self._compare(writer.property_names or _ANY, reader.property_names or _ANY, ".<key>")
             if reader.pattern_properties and writer.pattern_properties.keys() != reader.pattern_properties.keys():
                 yield ".<key>", "has another pattern"
 
-    def _field(self, name: str, writer: Schema, reader: Schema) -> Iterator[_Problem]:
+    def _compare_field(self, name: str, writer: Schema, reader: Schema) -> Iterator[_Problem]:
         """Yield the problems with the presence of one field, and then those with its value."""
         written = writer.properties.get(name)
         read = reader.properties.get(name)
         path = f".{name}"
-        if self._sent and written is None:
+        if self._is_sent and written is None:
             yield path, "is no longer sent"
         elif name in reader.required and name not in writer.required:
-            yield path, "may now be missing" if self._sent else "is now required"
+            yield path, "may now be missing" if self._is_sent else "is now required"
 
         writes_mapping = writer.additional_properties is True and not writer.properties
         if read is None and reader.additional_properties is False:
-            yield path, "is new, and unknown fields were forbidden" if self._sent else "is now refused"
+            yield path, "is new, and unknown fields were forbidden" if self._is_sent else "is now refused"
         elif written is not None:
-            yield from self._fit(written, read or _values(reader), path)
-        elif read is not None and (writes_mapping or _values(writer) is not _ANY):
-            yield from self._fit(_values(writer), read, path)
+            yield from self._compare(written, read or _value_schema(reader), path)
+        elif read is not None and (writes_mapping or _value_schema(writer) is not _ANY):
+            yield from self._compare(_value_schema(writer), read, path)
 
-    def _items(self, writer: Schema | list[Schema], reader: Schema | list[Schema]) -> Iterator[_Problem]:
+    def _compare_items(self, writer: Schema | list[Schema], reader: Schema | list[Schema]) -> Iterator[_Problem]:
+        """Compare the items of two arrays. A list of schemas describes a tuple, which is compared by position."""
         if isinstance(writer, Schema) and isinstance(reader, Schema):
-            yield from self._fit(writer, reader, "[]")
+            yield from self._compare(writer, reader, "[]")
             return
-        ours = writer if isinstance(writer, list) else [writer] * len(reader if isinstance(reader, list) else ())
-        theirs = reader if isinstance(reader, list) else [reader] * len(ours)
-        for index, (one, other) in enumerate(zip_longest(ours, theirs)):
-            if one is not None and other is not None:
-                yield from self._fit(one, other, f"[{index}]")
-            elif one is None and self._sent:
+        writer_items = (
+            writer if isinstance(writer, list) else [writer] * len(reader if isinstance(reader, list) else ())
+        )
+        reader_items = reader if isinstance(reader, list) else [reader] * len(writer_items)
+        for index, (written, read) in enumerate(zip_longest(writer_items, reader_items)):
+            if written is not None and read is not None:
+                yield from self._compare(written, read, f"[{index}]")
+            elif written is None and self._is_sent:
                 yield f"[{index}]", "is no longer sent"
 
 
@@ -147,22 +176,24 @@ def _alternatives(schema: Schema, document: Document, depth: int = 0) -> Iterato
         raise DocumentError("a union contains itself")
     schema = document.resolved(schema)
     if members := schema.any_of or schema.one_of or schema.all_of[:1]:
-        own = {one.name: getattr(schema, one.name) for one in _FIELDS if one.default is None}
-        own = {name: value for name, value in own.items() if value is not None}  # these hold for every member
+        shared_keywords = {field.name: getattr(schema, field.name) for field in _FIELDS if field.default is None}
+        # These apply to every member.
+        shared_keywords = {name: value for name, value in shared_keywords.items() if value is not None}
         for member in members:
             member = document.resolved(member)
-            joined = replace(member, required=member.required + schema.required, **own)
+            joined = replace(member, required=member.required + schema.required, **shared_keywords)
             yield from _alternatives(joined, document, depth + 1)
     elif schema.enum is not None or schema.const is not UNSET:
         for value in [schema.const] if schema.enum is None else schema.enum:
-            yield replace(schema, const=value, enum=None, type=_TYPES.get(type(value)))
+            yield replace(schema, const=value, enum=None, type=_JSON_TYPES.get(type(value)))
     elif isinstance(schema.type, list):
-        yield from (replace(schema, type=one) for one in schema.type)
+        yield from (replace(schema, type=json_type) for json_type in schema.type)
     else:
         yield schema
 
 
-def _may_hold(reader: Schema, writer: Schema) -> bool:
+def _is_same_type(reader: Schema, writer: Schema) -> bool:
+    """Return whether the reader allows the writer's type, and its constant if the reader has one."""
     if reader.const is not UNSET and reader.const != writer.const:
         return False
     return reader.type in (None, writer.type) or (writer.type, reader.type) == ("integer", "number")
@@ -180,24 +211,27 @@ def _satisfies(value: object, reader: Schema) -> bool:
 
 
 def _tightness(schema: Schema, sign: int, names: tuple[str, ...]) -> tuple[float, int]:
-    """Return a value that is larger for a stricter limit. The second of `names` is exclusive."""
+    """Return a value that is larger for a stricter limit.
+
+    `sign` and `names` are an entry of `_LIMITS`. A second name is that of the exclusive limit.
+    """
     limits = [(sign * limit, rank) for rank, name in enumerate(names) if (limit := getattr(schema, name)) is not None]
     if schema.type == "integer":
         limits = [(math.floor(limit) + 1, 0) if exclusive else (limit, 0) for limit, exclusive in limits]
     return max(limits, default=(0 if names[0].startswith("min_") else -math.inf, 0))
 
 
-def _values(schema: Schema) -> Schema:
+def _value_schema(schema: Schema) -> Schema:
     """Return the schema of the values of a mapping."""
     if isinstance(schema.additional_properties, Schema):
         return schema.additional_properties
     return next(iter(schema.pattern_properties.values()), _ANY)
 
 
-def _named(options: list[Schema]) -> str:
-    def name(one: Schema) -> str:
-        if one.const is not UNSET:
-            return json.dumps(one.const, ensure_ascii=False, default=str)
-        return (one.properties and one.title) or str(one.type or "any value")
+def _describe_options(options: list[Schema]) -> str:
+    def describe(schema: Schema) -> str:
+        if schema.const is not UNSET:
+            return json.dumps(schema.const, ensure_ascii=False, default=str)
+        return (schema.properties and schema.title) or str(schema.type or "any value")
 
-    return " or ".join(dict.fromkeys(map(name, options)))
+    return " or ".join(dict.fromkeys(map(describe, options)))

@@ -1,4 +1,4 @@
-"""Creates the AsyncAPI document of an app: a channel per name, and an operation per subscriber and publisher.
+"""Creates the AsyncAPI document of an app: a channel per queue or topic, and an operation per subscriber and publisher.
 
 AsyncAPI's official parser cannot read a document with a field named ``$ref``.
 """
@@ -15,11 +15,11 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.codec import Codec
-from streamfw.codec.type_hints import parts_of, without_none
+from streamfw.codec.type_hints import union_members, without_none
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.debezium import DebeziumEnvelope
 from streamfw.engine.assembly.built import BuiltSubscriber
-from streamfw.engine.assembly.calls.signature import returned
+from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.message import CORRELATION_ID, REPLY_TO, Message
 from streamfw.outbox.relay import Relay
@@ -31,14 +31,15 @@ from streamfw.vocabulary.parameters import Header
 from streamfw.vocabulary.template import placeholders_in
 
 from . import bindings
-from .schemas import BINARY, Json, Schemas, free_key
+from .schemas import BINARY, Json, SchemaRegistry, unique_key_for
 
-_JSON: Final = "application/json"
-_CORRELATED: Final = {"correlationId": {"location": f"$message.header#/{CORRELATION_ID}"}}
-_EVENT: Final = {"type": "object", "properties": {"op": {"enum": list("cudrt")}}, "required": ["op", "source"]}
-_DEBEZIUM: Final = {
+_JSON_CONTENT_TYPE: Final = "application/json"
+_CORRELATION_FIELD: Final = {"correlationId": {"location": f"$message.header#/{CORRELATION_ID}"}}
+# Debezium's operations: create, update, delete, read, truncate.
+_DEBEZIUM_EVENT: Final = {"type": "object", "properties": {"op": {"enum": list("cudrt")}}, "required": ["op", "source"]}
+_DEBEZIUM_PAYLOAD: Final = {
     "description": "An event of Debezium, with or without its schema.",
-    "anyOf": [_EVENT, {"type": "object", "properties": {"payload": _EVENT}, "required": ["payload"]}],
+    "anyOf": [_DEBEZIUM_EVENT, {"type": "object", "properties": {"payload": _DEBEZIUM_EVENT}, "required": ["payload"]}],
 }
 
 
@@ -64,38 +65,47 @@ def document_of(app: App, version: str = "1.0.0") -> Json:
     binary payload. Another codec gives its content type, and the same schema as JSON. A class that only the codec knows
     allows any value, with a warning.
     """
-    document = _Writer(app).document(version)
+    document = _DocumentBuilder(app).document(version)
     plain: Json = msgspec.json.decode(msgspec.json.encode(document))  # shares no part, and has no tuples or enums
     return plain
 
 
-class _Writer:
+class _DocumentBuilder:
+    """Collects the channels, operations and schemas of one app. Call `document` once."""
+
     def __init__(self, app: App) -> None:
         self._app = app
         self._built = app.build()
-        own = [one for one in self._built.declared() if not any(isinstance(m, Relay) for m in one.using.middleware)]
-        self._subscribers = sorted(own, key=lambda one: (one.broker, one.subscription.name, one.subscription.group))
-        self._servers: dict[str, str] = {}
+        of_user = [
+            subscriber
+            for subscriber in self._built.declared()
+            if not any(isinstance(layer, Relay) for layer in subscriber.using.middleware)
+        ]
+        self._subscribers = sorted(
+            of_user,
+            key=lambda subscriber: (subscriber.broker, subscriber.subscription.name, subscriber.subscription.group),
+        )
+        self._server_keys: dict[str, str] = {}  # by the broker's name
         for name in sorted(self._built.brokers):
-            self._servers[name] = free_key(name, self._servers.values())
-        self._schemas = Schemas()
-        self._channels: dict[str, Json] = {}
-        self._channel_keys: dict[tuple[str, str, str | None], str] = {}
+            self._server_keys[name] = unique_key_for(name, self._server_keys.values())
+        self._schemas = SchemaRegistry()
+        self._channels: dict[str, Json] = {}  # by their keys in the document
+        self._channel_keys: dict[tuple[str, str, str | None], str] = {}  # by broker, name and pattern
         self._operations: dict[str, Json] = {}
 
     def document(self, version: str) -> Json:
-        for one in self._subscribers:
-            # No other service publishes firings, or this group's letters.
-            if one.declaration.schedule is None and one.declaration.letters_of is None:
-                for handler in _sorted_handlers(one):
-                    self._receive(one, *handler)
-        for (broker, name), kinds in sorted(self._published().items()):
-            self._send(broker, name, kinds)
+        for subscriber in self._subscribers:
+            # No other service publishes firings, or this group's dead letters.
+            if subscriber.declaration.schedule is None and subscriber.declaration.letters_of is None:
+                for handler in _sorted_handlers(subscriber):
+                    self._add_receive_operation(subscriber, *handler)
+        for (broker, name), body_types in sorted(self._published_types().items()):
+            self._add_send_operation(broker, name, body_types)
         return {
             "asyncapi": "3.0.0",
             "info": {"title": self._app.settings.name, "version": version},
-            "defaultContentType": _JSON,
-            "servers": {key: bindings.server_of(self._built.brokers[name]) for name, key in self._servers.items()},
+            "defaultContentType": _JSON_CONTENT_TYPE,
+            "servers": {key: bindings.server_of(self._built.brokers[name]) for name, key in self._server_keys.items()},
             "channels": self._channels,
             "operations": self._operations,
             "components": {"schemas": dict(sorted(self._schemas.definitions.items()))},
@@ -103,125 +113,172 @@ class _Writer:
 
     # -- operations
 
-    def _receive(self, one: BuiltSubscriber, d: Declaration, compiled: Compiled) -> None:
-        subscription = one.subscription
-        source = bindings.source_of(one)
-        channel = self._channel(one.broker, subscription.name, getattr(source, "pattern", None))
-        undecoded = Any if _is_row(source) else bytes  # a handler with only a `Message` takes every body
+    def _add_receive_operation(self, subscriber: BuiltSubscriber, declaration: Declaration, compiled: Compiled) -> None:
+        subscription = subscriber.subscription
+        source = bindings.source_of(subscriber)
+        channel = self._channel_key(subscriber.broker, subscription.name, getattr(source, "pattern", None))
+        undecoded = Any if _has_row_messages(source) else bytes  # a handler with only a `Message` takes every body
         body = undecoded if compiled.body in (None, Message) else compiled.body
-        codec = None if _is_row(source) else d.codec or self._codec(one.broker)
-        message = self._message(body, codec, d.where, sent=False)
-        if headers := [*_headers(d.handler), *_header_of_case(d)]:
+        codec = None if _has_row_messages(source) else declaration.codec or self._codec(subscriber.broker)
+        message = self._describe_message(body, codec, declaration.where, sent=False)
+        if headers := [*_header_parameters(declaration.handler), *_header_of_case(declaration)]:
             message["headers"] = {
                 "type": "object",
-                "properties": {name: self._header(kind, d.where) for name, kind, _ in headers},
+                "properties": {
+                    name: self._header_schema(annotation, declaration.where) for name, annotation, _ in headers
+                },
                 "required": sorted({name for name, _, required in headers if required}),
             }
-        handler = d.handler_name.rpartition("<locals>.")[2]
-        replies = self._replies(d)
-        facts = {
-            "description": inspect.cleandoc(function_of(d.handler).__doc__ or ""),
-            "reply": replies and self._reply(one.broker, handler, replies, d.where),
+        handler_name = declaration.handler_name.rpartition("<locals>.")[2]
+        replies = self._reply_types(declaration)
+        optional_fields = {
+            "description": inspect.cleandoc(function_of(declaration.handler).__doc__ or ""),
+            "reply": replies and self._add_reply(subscriber.broker, handler_name, replies, declaration.where),
             "x-streamfw-group": None if is_broadcast(subscription.name) else subscription.group,
-            "x-streamfw-case": d.switch and d.case and {"by": d.switch.chosen_by, "name": d.case.name},
-            "x-streamfw-batch": d.batch and d.batch.size,
-            "x-streamfw-ordered-by": d.ordered_by,
+            "x-streamfw-case": declaration.switch
+            and declaration.case
+            and {"by": declaration.switch.chosen_by, "name": declaration.case.name},
+            "x-streamfw-batch": declaration.batch and declaration.batch.size,
+            "x-streamfw-ordered-by": declaration.ordered_by,
             "x-streamfw-dead-letter": subscription.listed_at,
         }
-        self._operations[free_key(handler, self._operations)] = {
+        self._operations[unique_key_for(handler_name, self._operations)] = {
             "action": "receive",
-            **self._on(channel, [message | _CORRELATED if replies else message]),
-            **{name: value for name, value in facts.items() if value},
-            **bindings.receiving(self._built.brokers[one.broker], one),
+            **self._attach_messages(channel, [message | _CORRELATION_FIELD if replies else message]),
+            **{name: value for name, value in optional_fields.items() if value},
+            **bindings.receive_bindings(self._built.brokers[subscriber.broker], subscriber),
         }
 
-    def _replies(self, d: Declaration) -> Sequence[object]:
-        """Return the types of a subscriber's replies. Nothing if it cannot reply, or does not say with what."""
-        kinds = returned(d.handler)
-        allowed = self._built.brokers[d.broker].capabilities.replies if d.replies_to is None else d.replies_to
-        return kinds if allowed and d.batch is None and any(kind not in (Any, type(None)) for kind in kinds) else ()
+    def _reply_types(self, declaration: Declaration) -> Sequence[object]:
+        """Return the types of a subscriber's replies.
 
-    def _reply(self, broker: str, of: str, kinds: Sequence[object], where: str) -> Json:
-        key = free_key(f"{of}.reply", self._channels)
-        self._channels[key] = {"address": None, "servers": [self._server(broker)], "messages": {}}
-        messages = [self._message(kind, self._codec(broker), where, sent=True) | _CORRELATED for kind in kinds]
-        return {"address": {"location": f"$message.header#/{REPLY_TO}"}, **self._on(key, messages)}
+        Empty if it cannot reply, or its handler declares no such type.
+        """
+        annotations = return_types(declaration.handler)
+        allowed = (
+            self._built.brokers[declaration.broker].capabilities.replies
+            if declaration.replies_to is None
+            else declaration.replies_to
+        )
+        return (
+            annotations
+            if allowed
+            and declaration.batch is None
+            and any(annotation not in (Any, type(None)) for annotation in annotations)
+            else ()
+        )
 
-    def _published(self) -> dict[tuple[str, str], list[object]]:
+    def _add_reply(self, broker: str, owner_name: str, annotations: Sequence[object], where: str) -> Json:
+        """Add a channel for the replies of a handler or channel. Return the ``reply`` field of its operation."""
+        key = unique_key_for(f"{owner_name}.reply", self._channels)
+        self._channels[key] = {"address": None, "servers": [self._server_reference(broker)], "messages": {}}
+        messages = [
+            self._describe_message(annotation, self._codec(broker), where, sent=True) | _CORRELATION_FIELD
+            for annotation in annotations
+        ]
+        return {"address": {"location": f"$message.header#/{REPLY_TO}"}, **self._attach_messages(key, messages)}
+
+    def _published_types(self) -> dict[tuple[str, str], list[object]]:
         """Return the types that the app publishes, by broker and name."""
-        found: defaultdict[tuple[str, str], list[object]] = defaultdict(list)
-        handlers = [(one, *handler) for one in self._subscribers for handler in _sorted_handlers(one)]
-        for one, d, compiled in handlers:
-            for target, kind in compiled.publishers.values():
-                found[one.place_of(target)] += parts_of(kind or _type_of(target) or Any)
-            if (publishes := d.publishes) is not None:
-                kinds = [kind for kind in returned(d.handler) if kind is not type(None)]
-                found[one.place_of(publishes)] += parts_of(_type_of(publishes) or Any) if kinds == [Any] else kinds
-        for publisher in sorted(self._built.publishers, key=lambda one: repr(_type_of(one))):
-            found[self._built.place_of(publisher)] += parts_of(kind) if (kind := _type_of(publisher)) else ()
-        return {place: kinds or [Any] for place, kinds in found.items()}
+        types_by_target: defaultdict[tuple[str, str], list[object]] = defaultdict(list)
+        handlers = [
+            (subscriber, *handler) for subscriber in self._subscribers for handler in _sorted_handlers(subscriber)
+        ]
+        for subscriber, declaration, compiled in handlers:
+            for target, annotation in compiled.publishers.values():
+                types_by_target[subscriber.destination_of(target)] += union_members(
+                    annotation or _payload_type_of(target) or Any
+                )
+            if (publishes := declaration.publishes) is not None:
+                annotations = [
+                    annotation for annotation in return_types(declaration.handler) if annotation is not type(None)
+                ]
+                types_by_target[subscriber.destination_of(publishes)] += (
+                    union_members(_payload_type_of(publishes) or Any) if annotations == [Any] else annotations
+                )
+        for publisher in sorted(self._built.publishers, key=lambda publisher: repr(_payload_type_of(publisher))):
+            types_by_target[self._built.place_of(publisher)] += (
+                union_members(annotation) if (annotation := _payload_type_of(publisher)) else ()
+            )
+        return {target: annotations or [Any] for target, annotations in types_by_target.items()}
 
-    def _send(self, broker: str, name: str, kinds: Sequence[object]) -> None:
-        channel = self._channel(broker, name)
+    def _add_send_operation(self, broker: str, name: str, annotations: Sequence[object]) -> None:
+        channel = self._channel_key(broker, name)
         where = f"the publisher of {name!r}"
         routes = self._built.publish_paths[broker].routes
-        codec = None if routes and _is_row(routes.table_of(name)) else self._codec(broker)
-        operation = {"action": "send", **self._on(channel, [self._message(k, codec, where, sent=True) for k in kinds])}
-        if any(one.requests for one in self._built.publishers if self._built.place_of(one) == (broker, name)):
-            operation["reply"] = self._reply(broker, channel, [Any], where)  # each request names the type
-        operation |= bindings.sending(self._built.brokers[broker])
-        self._operations[free_key(f"send.{channel}", self._operations)] = operation
+        codec = None if routes and _has_row_messages(routes.table_of(name)) else self._codec(broker)
+        operation = {
+            "action": "send",
+            **self._attach_messages(
+                channel, [self._describe_message(annotation, codec, where, sent=True) for annotation in annotations]
+            ),
+        }
+        if any(
+            publisher.requests
+            for publisher in self._built.publishers
+            if self._built.place_of(publisher) == (broker, name)
+        ):
+            operation["reply"] = self._add_reply(broker, channel, [Any], where)  # each request names the type
+        operation |= bindings.send_bindings(self._built.brokers[broker])
+        self._operations[unique_key_for(f"send.{channel}", self._operations)] = operation
 
     # -- channels and messages
 
     def _codec(self, broker: str) -> Codec:
         return self._built.publish_paths[broker].codec
 
-    def _server(self, broker: str) -> Json:
-        return {"$ref": f"#/servers/{self._servers[broker]}"}
+    def _server_reference(self, broker: str) -> Json:
+        return {"$ref": f"#/servers/{self._server_keys[broker]}"}
 
-    def _channel(self, broker: str, name: str, pattern: str | None = None) -> str:
+    def _channel_key(self, broker: str, name: str, pattern: str | None = None) -> str:
         """Return the key of a channel, which is added at its first use."""
         if (key := self._channel_keys.get((broker, name, pattern))) is not None:
             return key
-        key = free_key(name if broker == "default" else f"{broker}.{name}", self._channels)
+        key = unique_key_for(name if broker == "default" else f"{broker}.{name}", self._channels)
         self._channel_keys[broker, name, pattern] = key
-        channel: Json = {"address": name, "servers": [self._server(broker)]}
+        channel: Json = {"address": name, "servers": [self._server_reference(broker)]}
         if pattern is not None:
             channel |= {"address": None, "x-streamfw-pattern": pattern}
-        elif any(one.is_model and (one.broker, one.subscription.name) == (broker, name) for one in self._subscribers):
+        elif any(
+            subscriber.is_model and (subscriber.broker, subscriber.subscription.name) == (broker, name)
+            for subscriber in self._subscribers
+        ):
             channel["parameters"] = {placeholder: {} for placeholder in placeholders_in(name)}
         elif set(name) & set("{}?#"):  # in an address, these mean a parameter, a query and a fragment
             channel |= {"address": None, "x-streamfw-name": name}
-        there = [one for one in self._subscribers if one.broker == broker]
+        at_broker = [subscriber for subscriber in self._subscribers if subscriber.broker == broker]
         is_one_name = pattern is None and "parameters" not in channel
-        if is_one_name and (found := bindings.channel_bindings(self._built.brokers[broker], name, there)):
-            channel["bindings"] = found
+        if is_one_name and (
+            channel_bindings := bindings.channel_bindings(self._built.brokers[broker], name, at_broker)
+        ):
+            channel["bindings"] = channel_bindings
         self._channels[key] = channel | {"messages": {}}
         return key
 
-    def _message(self, kind: object, codec: Codec | None, where: str, *, sent: bool) -> Json:
+    def _describe_message(self, annotation: object, codec: Codec | None, where: str, *, sent: bool) -> Json:
         """Return the message for a type. Rows have no codec."""
-        payload = self._schemas.of(kind, where, sent=sent)
+        payload = self._schemas.schema_of(annotation, where, sent=sent)
         if isinstance(codec, DebeziumEnvelope) and not sent and payload != BINARY:
-            return {"contentType": _JSON, "payload": _DEBEZIUM, "x-streamfw-decoded": payload}
-        default = "application/octet-stream" if payload == BINARY else _JSON
+            return {"contentType": _JSON_CONTENT_TYPE, "payload": _DEBEZIUM_PAYLOAD, "x-streamfw-decoded": payload}
+        default = "application/octet-stream" if payload == BINARY else _JSON_CONTENT_TYPE
         return {"contentType": (codec and codec.content_type) or default, "payload": payload}
 
-    def _header(self, kind: object, where: str) -> Json:
+    def _header_schema(self, annotation: object, where: str) -> Json:
         """Return the schema of a header. It is never null, and bytes take any text."""
-        bare, *markers = get_args(kind)
-        schema = self._schemas.of(Annotated[(without_none(bare), *markers)], where, sent=False)
+        bare, *markers = get_args(annotation)
+        schema = self._schemas.schema_of(Annotated[(without_none(bare), *markers)], where, sent=False)
         return {"type": "string"} if schema == BINARY else schema
 
-    def _on(self, channel: str, messages: Sequence[Json]) -> Json:
+    def _attach_messages(self, channel: str, messages: Sequence[Json]) -> Json:
         """Add messages to a channel, unless it has them. Return the references for an operation."""
-        known: dict[str, Json] = self._channels[channel]["messages"]
-        keys: dict[str, None] = {}
+        channel_messages: dict[str, Json] = self._channels[channel]["messages"]
+        keys: dict[str, None] = {}  # an ordered set
         for message in messages:
             name = message["payload"].get("$ref", "message").rpartition("/")[2]
-            key = next((key for key, other in known.items() if other == message), None) or free_key(name, known)
-            known[key] = message
+            key = next((key for key, other in channel_messages.items() if other == message), None) or unique_key_for(
+                name, channel_messages
+            )
+            channel_messages[key] = message
             keys[key] = None
         return {
             "channel": {"$ref": f"#/channels/{channel}"},
@@ -229,33 +286,38 @@ class _Writer:
         }
 
 
-def _type_of(publisher: object) -> object:
+def _payload_type_of(publisher: object) -> object:
     """Return ``T`` of a ``Publisher[T](..)``, or None."""
     return next(iter(get_args(getattr(publisher, "__orig_class__", None))), None)
 
 
-def _is_row(source: object) -> bool:
+def _has_row_messages(source: object) -> bool:
     """Return whether the messages of a source are rows of a table, or their changes."""
     return hasattr(source, "table") and getattr(source, "payload", None) is None
 
 
-def _sorted_handlers(one: BuiltSubscriber) -> list[Handler]:
-    return sorted(one.handlers, key=lambda handler: handler.declaration.where)
+def _sorted_handlers(subscriber: BuiltSubscriber) -> list[Handler]:
+    return sorted(subscriber.handlers, key=lambda handler: handler.declaration.where)
 
 
-def _header_of_case(d: Declaration) -> Iterator[tuple[str, object, bool]]:
-    """Yield the header that chooses a case, as `_headers` does."""
-    if d.switch and d.case and isinstance(d.switch.by, Header) and d.case.value not in (None, OTHERWISE):
+def _header_of_case(declaration: Declaration) -> Iterator[tuple[str, object, bool]]:
+    """Yield the header that chooses a case, as `_header_parameters` does."""
+    if (
+        declaration.switch
+        and declaration.case
+        and isinstance(declaration.switch.by, Header)
+        and declaration.case.value not in (None, OTHERWISE)
+    ):
         literal: Any = Literal
-        yield d.switch.by.name, Annotated[(literal[d.case.value], d.switch.by)], True
+        yield declaration.switch.by.name, Annotated[(literal[declaration.case.value], declaration.switch.by)], True
 
 
-def _headers(handler: Callable[..., object]) -> Iterator[tuple[str, object, bool]]:
+def _header_parameters(handler: Callable[..., object]) -> Iterator[tuple[str, object, bool]]:
     """Yield the name and annotation of each header that a handler takes, and whether it is required."""
     hints = hints_of(function_of(handler))
-    given = handler.keywords if isinstance(handler, partial) else {}
+    bound_keywords = handler.keywords if isinstance(handler, partial) else {}
     for name, parameter in signature_of(handler).parameters.items():
-        for part in () if name in given else parts_of(hints.get(name)):
+        for part in () if name in bound_keywords else union_members(hints.get(name)):
             for marker in get_args(part)[1:] if get_origin(part) is Annotated else ():
                 if isinstance(marker, Header):
                     yield marker.name, part, parameter.default is parameter.empty

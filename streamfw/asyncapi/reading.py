@@ -17,15 +17,17 @@ class DocumentError(StreamError):
     """A document is not AsyncAPI 3, or is incomplete."""
 
 
-class _Part(msgspec.Struct, rename="camel", kw_only=True):
+class _Node(msgspec.Struct, rename="camel", kw_only=True):
+    """An object of the document, which may be a reference (``$ref``) to another."""
+
     ref: str | None = field(name="$ref", default=None)
 
 
-P = TypeVar("P", bound=_Part)
+P = TypeVar("P", bound=_Node)
 _Type = Literal["null", "boolean", "integer", "number", "string", "array", "object"]
 
 
-class Schema(_Part, kw_only=True):
+class Schema(_Node, kw_only=True):
     """The keywords of JSON Schema that are compared."""
 
     title: str = ""
@@ -58,7 +60,7 @@ class Schema(_Part, kw_only=True):
     max_properties: int | None = None
 
 
-class Message(_Part, kw_only=True):
+class Message(_Node, kw_only=True):
     """A message. `decoded`: the value that a codec makes of the payload."""
 
     content_type: str | None = None
@@ -67,30 +69,38 @@ class Message(_Part, kw_only=True):
     decoded: Schema | None = field(name="x-streamfw-decoded", default=None)
 
 
-class _Channel(_Part, kw_only=True):
+class _Channel(_Node, kw_only=True):
     address: str | None = None
     name: str | None = field(name="x-streamfw-name", default=None)
     pattern: str | None = field(name="x-streamfw-pattern", default=None)
-    servers: list[_Part] = []
+    servers: list[_Node] = []
     messages: dict[str, Message] = {}
 
 
-class _Reply(_Part, kw_only=True):
+class _Reply(_Node, kw_only=True):
+    """A channel with some of its messages: the reply of an operation, and the base of `Operation`."""
+
     channel: _Channel | None = None
     messages: list[Message] = []
 
 
 class _Route(msgspec.Struct, frozen=True):
+    """A binding of a RabbitMQ queue, from ``x-streamfw-routes``."""
+
     exchange: str
     key: str
 
 
 class _Source(msgspec.Struct):
+    """The source object of a subscriber, from ``x-streamfw-source``."""
+
     type: str = ""
     table: str | None = None
 
 
 class _Case(msgspec.Struct):
+    """The case of a switch, from ``x-streamfw-case``."""
+
     by: str
     name: str
 
@@ -111,7 +121,10 @@ class _Root(msgspec.Struct, rename="camel"):
 
 
 class Document:
-    """A document. `places` has its operations by action, broker and name. Raises `DocumentError`."""
+    """A validated AsyncAPI document. Raises `DocumentError`.
+
+    `operations_by_target` has its operations by action, broker, and the name of the queue or topic.
+    """
 
     def __init__(self, raw: object) -> None:
         if not isinstance(raw, Mapping) or "asyncapi" not in raw:
@@ -119,76 +132,81 @@ class Document:
         if not str(raw["asyncapi"]).startswith("3."):
             raise DocumentError(f"it has version {str(raw['asyncapi'])[:20]!r} of AsyncAPI, and version 3 is needed")
         self._raw = raw
-        self._targets: dict[tuple[str, type], _Part] = {}
+        self._targets: dict[tuple[str, type], _Node] = {}  # resolved references, by their text and the expected class
         try:
             root = msgspec.convert(raw, _Root)
         except msgspec.ValidationError as error:
             raise DocumentError(str(error)) from None
         self.content_type = root.default_content_type
-        self._follow(root.operations)
-        self.places: dict[tuple[str, str, str], list[Operation]] = {}
-        for key, given in root.operations.items():
-            operation = self.resolved(given)
+        self._check_references(root.operations)
+        self.operations_by_target: dict[tuple[str, str, str], list[Operation]] = {}
+        for key, entry in root.operations.items():
+            operation = self.resolved(entry)
             if operation.action is None or operation.channel is None:
                 raise DocumentError(f"the operation {key!r} needs `action` and `channel`")
             channel = self.resolved(operation.channel)
             name = channel.address or channel.name or channel.pattern or key
             for broker in [(server.ref or "").rpartition("/")[2] for server in channel.servers] or ["default"]:
-                self.places.setdefault((operation.action, broker, name), []).append(operation)
+                self.operations_by_target.setdefault((operation.action, broker, name), []).append(operation)
 
     def subscribers(self, broker: str, name: str) -> list[Operation]:
         """Return the operations that receive the messages of a name, also by a pattern."""
-        found = list(self.places.get(("receive", broker, name), ()))
-        for (action, where, other), operations in self.places.items():
-            if (action, where) == ("receive", broker) and other != name:
-                found += [one for one in operations if _matches(self.resolved(one.channel or _Channel()).pattern, name)]
-        return found
+        receivers = list(self.operations_by_target.get(("receive", broker, name), ()))
+        for (action, its_broker, its_name), operations in self.operations_by_target.items():
+            if (action, its_broker) == ("receive", broker) and its_name != name:
+                receivers += [
+                    operation
+                    for operation in operations
+                    if _matches(self.resolved(operation.channel or _Channel()).pattern, name)
+                ]
+        return receivers
 
     def messages(self, owner: _Reply | None) -> list[Message]:
         """Return the messages of an operation or reply. If it names none, it has all those of its channel."""
         if owner is None:
             return []
         owner = self.resolved(owner)
-        found = owner.messages or (self.resolved(owner.channel).messages.values() if owner.channel else ())
-        return [self.resolved(one) for one in found] or [Message()]
+        messages = owner.messages or (self.resolved(owner.channel).messages.values() if owner.channel else ())
+        return [self.resolved(message) for message in messages] or [Message()]
 
     def resolved(self, part: P) -> P:
         """Return the part that a reference leads to. Any other is returned as it is."""
-        passed = set[str]()
+        visited = set[str]()
         while part.ref is not None:
-            if part.ref in passed:
+            if part.ref in visited:
                 raise DocumentError(f"the reference {part.ref!r} leads to itself")
-            passed.add(part.ref)
-            part = self._target(part.ref, type(part))
+            visited.add(part.ref)
+            part = self._look_up(part.ref, type(part))
         return part
 
-    def _target(self, ref: str, kind: type[P]) -> P:
-        if isinstance(known := self._targets.get((ref, kind)), kind):
-            return known
+    def _look_up(self, ref: str, cls: type[P]) -> P:
+        """Return the node at a JSON pointer within the document, converted to `cls`."""
+        if isinstance(cached := self._targets.get((ref, cls)), cls):
+            return cached
         if not ref.startswith("#/"):
             raise DocumentError(f"the reference {ref!r} leads out of the document; bundle it into one file")
         value: object = self._raw
-        for step in unquote(ref[2:]).split("/"):
-            step = step.replace("~1", "/").replace("~0", "~")
-            if not isinstance(value, Mapping) or step not in value:
+        for segment in unquote(ref[2:]).split("/"):
+            segment = segment.replace("~1", "/").replace("~0", "~")
+            if not isinstance(value, Mapping) or segment not in value:
                 raise DocumentError(f"the reference {ref!r} leads nowhere; is the file complete?")
-            value = value[step]
+            value = value[segment]
         try:
-            target = msgspec.convert(value, kind)
-            self._targets[ref, kind] = target
+            target = msgspec.convert(value, cls)
+            self._targets[ref, cls] = target
         except msgspec.ValidationError as error:
             raise DocumentError(f"in {ref!r}: {error}") from None
         return target
 
-    def _follow(self, start: object) -> None:
+    def _check_references(self, start: object) -> None:
         """Resolve every reference once, so that a damaged document is refused even where nothing is compared."""
-        ahead = [start]
+        pending = [start]
         seen = set[int]()
-        while ahead:
-            for part in _parts(ahead.pop()):
+        while pending:
+            for part in _nodes_in(pending.pop()):
                 if id(part := self.resolved(part)) not in seen:
                     seen.add(id(part))
-                    ahead += msgspec.structs.astuple(part)
+                    pending += msgspec.structs.astuple(part)
 
 
 def _matches(pattern: str | None, name: str) -> bool:
@@ -198,6 +216,6 @@ def _matches(pattern: str | None, name: str) -> bool:
         raise DocumentError(f"the pattern {pattern!r} is no regular expression: {error}") from None
 
 
-def _parts(value: object) -> Iterator[_Part]:
+def _nodes_in(value: object) -> Iterator[_Node]:
     values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
-    return (one for one in values if isinstance(one, _Part))
+    return (item for item in values if isinstance(item, _Node))

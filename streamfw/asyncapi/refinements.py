@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 Json: TypeAlias = dict[str, Any]
-_ZONE: Final = "x-streamfw-timezone"
+_TIMEZONE_KEYWORD: Final = "x-streamfw-timezone"
 _DIGITS: Final = {"pattern": "^-?[0-9]+$"}
-_KEYS: Final[Mapping[type, Json]] = {
+# For the keys of a mapping, by their type.
+_KEY_SCHEMAS: Final[Mapping[type, Json]] = {
     info.IntType: _DIGITS,
     info.UUIDType: {"format": "uuid"},
     info.DateType: {"format": "date"},
@@ -30,65 +31,69 @@ _KEYS: Final[Mapping[type, Json]] = {
 
 
 def refine(annotation: object, root: Json) -> None:
-    """Complete msgspec's schema of an annotation.
+    """Complete `root`, msgspec's schema of an annotation, in place.
 
-    msgspec allows a union one text, one array and one object, or several Structs with tags. So the type and the tag of
-    a schema tell which member it describes.
+    msgspec allows a union one string, one array and one object, or several Structs with tags. So the type and the tag
+    of a schema tell which member it describes.
     """
-    ahead = [(info.type_info(annotation), root)]
+    pending = [(info.type_info(annotation), root)]
     seen = set[tuple[int, int]]()
-    while ahead:
-        kind, schema = ahead.pop()
-        if (id(kind), id(schema)) in seen:
+    while pending:
+        type_info, schema = pending.pop()
+        if (id(type_info), id(schema)) in seen:
             continue
-        seen.add((id(kind), id(schema)))
-        if isinstance(kind, info.Metadata):
-            ahead.append((kind.type, schema))
-        elif isinstance(kind, info.UnionType):
-            ahead += [(member, schema) for member in kind.types]
+        seen.add((id(type_info), id(schema)))
+        if isinstance(type_info, info.Metadata):
+            pending.append((type_info.type, schema))
+        elif isinstance(type_info, info.UnionType):
+            pending += [(member, schema) for member in type_info.types]
         elif "anyOf" in schema:
-            ahead += [(kind, option) for option in schema["anyOf"]]
+            pending += [(type_info, option) for option in schema["anyOf"]]
         elif "$ref" in schema:
-            ahead.append((kind, root.get("$defs", {}).get(schema["$ref"].removeprefix("#/$defs/"), {})))
+            pending.append((type_info, root.get("$defs", {}).get(schema["$ref"].removeprefix("#/$defs/"), {})))
         else:
-            _complete(kind, schema)
-            ahead += [(part, within) for part, within in _parts(kind, schema) if isinstance(within, dict)]
+            _add_missing_keywords(type_info, schema)
+            pending += [
+                (part, part_schema)
+                for part, part_schema in _nested_types(type_info, schema)
+                if isinstance(part_schema, dict)
+            ]
 
 
-def _complete(kind: info.Type, schema: Json) -> None:
-    if isinstance(kind, info.DateTimeType | info.TimeType) and schema.get("type") == "string":
-        schema["format"] = "time" if isinstance(kind, info.TimeType) else "date-time"
-        if kind.tz is not None:
-            schema[_ZONE] = kind.tz
-    elif isinstance(kind, info.DictType) and schema.get("type") == "object":
+def _add_missing_keywords(type_info: info.Type, schema: Json) -> None:
+    if isinstance(type_info, info.DateTimeType | info.TimeType) and schema.get("type") == "string":
+        schema["format"] = "time" if isinstance(type_info, info.TimeType) else "date-time"
+        if type_info.tz is not None:
+            schema[_TIMEZONE_KEYWORD] = type_info.tz
+    elif isinstance(type_info, info.DictType) and schema.get("type") == "object":
         schema.setdefault("additionalProperties", True)
-        key = kind.key_type.type if isinstance(kind.key_type, info.Metadata) else kind.key_type
-        if type(key) in _KEYS:
-            schema.setdefault("propertyNames", _KEYS[type(key)])
-    elif isinstance(kind, info.EnumType) and issubclass(kind.cls, enum.Flag) and "enum" in schema:
+        key = type_info.key_type.type if isinstance(type_info.key_type, info.Metadata) else type_info.key_type
+        if type(key) in _KEY_SCHEMAS:
+            schema.setdefault("propertyNames", _KEY_SCHEMAS[type(key)])
+    elif isinstance(type_info, info.EnumType) and issubclass(type_info.cls, enum.Flag) and "enum" in schema:
         del schema["enum"]  # flags can be combined
         schema["type"] = "integer"
 
 
-def _parts(kind: info.Type, schema: Json) -> list[tuple[info.Type, object]]:
-    """Return the types within a type, with their schemas. Nothing if the schema is that of another type."""
+def _nested_types(type_info: info.Type, schema: Json) -> list[tuple[info.Type, object]]:
+    """Return the types within a type, with their schemas. Empty if the schema is that of another type."""
     items = schema.get("prefixItems", [])
     properties = schema.get("properties", {})
-    if isinstance(kind, info.CollectionType):
-        return [(kind.item_type, schema.get("items"))]
-    if isinstance(kind, info.DictType):
-        return [(kind.value_type, schema.get("additionalProperties"))]
-    if isinstance(kind, info.TupleType):
-        return list(zip(kind.item_types, items, strict=False))
-    if not isinstance(kind, info.StructType | info.DataclassType | info.TypedDictType | info.NamedTupleType):
+    if isinstance(type_info, info.CollectionType):
+        return [(type_info.item_type, schema.get("items"))]
+    if isinstance(type_info, info.DictType):
+        return [(type_info.value_type, schema.get("additionalProperties"))]
+    if isinstance(type_info, info.TupleType):
+        return list(zip(type_info.item_types, items, strict=False))
+    if not isinstance(type_info, info.StructType | info.DataclassType | info.TypedDictType | info.NamedTupleType):
         return []
-    if isinstance(kind, info.StructType) and kind.tag_field is not None:
-        tag, *items = items or [properties.get(kind.tag_field)]
-        if tag != {"enum": [kind.tag]}:
+    if isinstance(type_info, info.StructType) and type_info.tag_field is not None:
+        tag, *items = items or [properties.get(type_info.tag_field)]
+        if tag != {"enum": [type_info.tag]}:
             return []
-    if isinstance(kind, info.NamedTupleType) or (isinstance(kind, info.StructType) and kind.array_like):
-        return [(field.type, item) for field, item in zip(kind.fields, items, strict=False)]
-    return [(field.type, properties.get(field.encode_name)) for field in kind.fields]
+    if isinstance(type_info, info.NamedTupleType) or (isinstance(type_info, info.StructType) and type_info.array_like):
+        return [(field.type, item) for field, item in zip(type_info.fields, items, strict=False)]
+    return [(field.type, properties.get(field.encode_name)) for field in type_info.fields]
 
 
 @cache
@@ -99,20 +104,20 @@ def pydantic_generator() -> type[GenerateJsonSchema]:
     class Generator(GenerateJsonSchema):
         def datetime_schema(self, schema: core_schema.DatetimeSchema) -> Json:
             zone = schema.get("tz_constraint")
-            return super().datetime_schema(schema) | ({} if zone is None else {_ZONE: zone != "naive"})
+            return super().datetime_schema(schema) | ({} if zone is None else {_TIMEZONE_KEYWORD: zone != "naive"})
 
         def decimal_schema(self, schema: core_schema.DecimalSchema) -> Json:
-            found = super().decimal_schema(schema)
-            for option in found.get("anyOf", [found]):
+            json_schema = super().decimal_schema(schema)
+            for option in json_schema.get("anyOf", [json_schema]):
                 if option.get("type") == "string":
                     option["format"] = "decimal"
-            return found
+            return json_schema
 
         def dict_schema(self, schema: core_schema.DictSchema) -> Json:
-            found = super().dict_schema(schema)
-            if "patternProperties" not in found:
-                found.setdefault("additionalProperties", True)
+            json_schema = super().dict_schema(schema)
+            if "patternProperties" not in json_schema:
+                json_schema.setdefault("additionalProperties", True)
             keys = schema.get("keys_schema")
-            return found | ({"propertyNames": _DIGITS} if keys is not None and keys["type"] == "int" else {})
+            return json_schema | ({"propertyNames": _DIGITS} if keys is not None and keys["type"] == "int" else {})
 
     return Generator

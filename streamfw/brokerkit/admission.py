@@ -1,7 +1,7 @@
 """Decides what a refused connection means: a mistake at first, and an outage once a connection has worked.
 
 Passwords are rotated, accounts are locked for a while, and databases are closed or renamed for maintenance. The reason
-of a refusal does not tell whether it will pass, so no reason ends an app whose settings have worked.
+for a refusal does not tell whether it will pass, so no reason ends an app whose settings have worked.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .secrets import SecretUnavailable
 
 T = TypeVar("T")
-_AGAIN: Final = 2.0  # seconds between two probes
-_CAUSES: Final = 8  # that were logged in one outage, and are not logged again
+_PROBE_INTERVAL_SECONDS: Final = 2.0
+_MAX_LOGGED_CAUSES: Final = 8  # remembered in one outage, so that they are not logged again
 
 
 class Admission:
-    """The logins of one client at one address.
+    """Tracks whether a server accepts the logins of one client.
 
     `probe` opens a connection through `connect`, and closes it. It is called while logins are refused, so that health
     recovers even if nothing else needs a new connection.
@@ -32,7 +32,7 @@ class Admission:
     def __init__(self, log: logging.Logger, probe: Callable[[], Awaitable[None]] | None = None) -> None:
         self._log = log
         self._probe = probe
-        self._causes: deque[str] = deque(maxlen=_CAUSES)
+        self._logged_causes: deque[str] = deque(maxlen=_MAX_LOGGED_CAUSES)
         self._tasks = Supervisor()
         self._has_worked = False
         self.refusal: str | None = None
@@ -45,27 +45,34 @@ class Admission:
         except (BrokerRefused, SecretUnavailable) as error:
             if not self._has_worked:
                 raise
-            self._refused(error)
+            self._record_refusal(error)
             if error.transient:
                 raise
             raise BrokerUnavailable(str(error)) from error.__cause__
         if self.refusal is not None:
             self._log.info("logging in works again")
-            self._causes.clear()
+            self._logged_causes.clear()
         self._has_worked = True
         self.refusal = None
         return connection
 
-    def _refused(self, error: BrokerError) -> None:
+    def _record_refusal(self, error: BrokerError) -> None:
+        """Store the reason for health, log it once, and start probing."""
         self.refusal = str(error)
-        if (cause := str(error.__cause__ or error)) not in self._causes:
-            self._causes.append(cause)
+        if (cause := str(error.__cause__ or error)) not in self._logged_causes:
+            self._logged_causes.append(cause)
             self._log.warning("new connections are refused, and are tried again: %s", error)
         if self._probe is not None:
             step = partial(self._probe_if_refused, self._probe)
-            self._tasks.repeat("logging in", step, _AGAIN, first=_AGAIN, retry=_AGAIN)
+            self._tasks.repeat(
+                "logging in",
+                step,
+                _PROBE_INTERVAL_SECONDS,
+                first=_PROBE_INTERVAL_SECONDS,
+                retry=_PROBE_INTERVAL_SECONDS,
+            )
 
-    async def _probe_if_refused(self, probe: Callable[[], Awaitable[None]]) -> Pause:
+    async def _probe_if_refused(self, probe: Callable[[], Awaitable[None]]) -> StepResult:
         if self.refusal is not None:
             await probe()
         return None if self.refusal is not None else DONE

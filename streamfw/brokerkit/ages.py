@@ -1,12 +1,12 @@
-"""Since when a message is due, for sources that give it back and for those that report its age.
+"""Computes since when a message is due, for sources that release it and for those that report its age.
 
 Theory of operation
-    A message's age counts from the moment that it is due: its publication, or the end of its delay, of its pause, of an
-    interrupted run or of an expired lease. A process that fetches a message and gives it back without running it does
+    A message's age counts from the moment that it is due: its publication, or the end of its delay, of its backoff, of
+    an interrupted run or of an expired lease. A process that fetches a message and releases it without running it does
     not make the message younger.
 
-    A claim overwrites the time that a table has stored. So a source stores that time again when it gives a row back.
-    The time of an interruption is also stored among the row's headers, where the next claim finds it.
+    A claim overwrites the time that a table has stored. So a source stores that time again when it releases a row. The
+    time of an interruption is also stored among the row's headers, where the next claim finds it.
 
 Where the age is inexact
     Some sources do not store each of these moments. The age then includes an earlier run that was interrupted:
@@ -20,6 +20,7 @@ Where the age is inexact
     On Redis, a delayed message or a retry begins to age only when a process moves it into the stream. Retries carry no
     due time into a process, so there they age from the first reading that finds them waiting. So does a row of an own
     table that has no time, or whose lease has expired.
+
     Without ``--process``, the standard tables and Redis still show the age of fetched messages that wait behind their
     key, unless the subscriber has batches.
 """
@@ -34,24 +35,24 @@ from streamfw.errors import ArgumentError
 from streamfw.message import DUE, Message
 from streamfw.message.delivery import Delivery
 
-PUBLISHED: Final = 0.0
+AT_PUBLICATION: Final = 0.0  # stands for the broker's own time of the publication
 NOW: Final = math.inf
-"""Times that stand for the broker's own: that of the publication, and the present one."""
+"""Stands for the broker's present time."""
 
 
 def end_of_delay(message: Message) -> float:
-    """Return when the delay of a message has ended, in seconds since 1970, or `PUBLISHED` if it had none."""
+    """Return when the delay of a message has ended, in seconds since 1970, or `AT_PUBLICATION` if it had none."""
     with suppress(ArgumentError, ValueError):  # any client may write the headers
-        due = float(message.headers.raw(DUE) or PUBLISHED)
+        due = float(message.headers.raw(DUE) or AT_PUBLICATION)
         if message.timestamp < due < NOW:
             return due
-    return PUBLISHED
+    return AT_PUBLICATION
 
 
 def due_since(delivery: Delivery) -> float:
-    """Return since when a delivery that is given back is due: in seconds since 1970, or `PUBLISHED` or `NOW`.
+    """Return since when a delivery that is released is due: in seconds since 1970, or `AT_PUBLICATION` or `NOW`.
 
-    The end of an earlier pause is not known any more, so a retry is due from now on.
+    The end of an earlier backoff is not known any more, so a retry is due from now on.
     """
     if delivery.interrupted or delivery.attempt > 1 or delivery.last_error:
         return NOW

@@ -1,4 +1,4 @@
-"""Pauses between attempts to reach a server."""
+"""Delays between attempts to reach a server."""
 
 from __future__ import annotations
 

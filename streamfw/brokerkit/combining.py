@@ -14,12 +14,12 @@ __all__ = ["Combined"]
 logger = logging.getLogger("streamfw")
 T = TypeVar("T")
 R = TypeVar("R")
-_MOST: Final = 1000  # items of one call, unless a single caller has more
-_TURNS: Final = 3  # of the event loop for gathering, because a worker may yield before its next message
+_MAX_ITEMS_PER_CALL: Final = 1000  # unless a single caller has more
+_GATHER_ITERATIONS: Final = 3  # of the event loop, because a worker may yield before its next message
 
 
-class _Waiting(Generic[T, R]):
-    """The items of one caller."""
+class _Request(Generic[T, R]):
+    """The items of one caller, and the future for their results."""
 
     __slots__ = ("done", "items", "loop")
 
@@ -30,35 +30,35 @@ class _Waiting(Generic[T, R]):
 
 
 class Combined(Generic[T, R]):
-    """Calls `call` with the items of all callers that wait, and gives each caller its answers. `call` returns one
-    answer per item.
+    """Calls `call` with the items of all callers that wait, and gives each caller its results. `call` returns one
+    result per item.
 
     One call runs at a time. Callers that arrive meanwhile share the next one, so an idle caller never waits for others.
     If the items are refused, each caller's are tried alone, because one of them may be the reason.
 
-    `gathers`: callers that were just answered get a moment to join the next call. Otherwise busy
-    callers form two groups that alternate, which takes twice as many calls.
+    `gathers`: callers that have just got their results get a moment to join the next call. Otherwise busy callers form
+    two groups that alternate, which takes twice as many calls.
     """
 
     def __init__(self, call: Callable[[Sequence[T]], Awaitable[Sequence[R]]], gathers: bool = False) -> None:
         self._call = call
-        self._turns = _TURNS if gathers else 0
-        self._waiting: list[_Waiting[T, R]] = []
+        self._gather_iterations = _GATHER_ITERATIONS if gathers else 0
+        self._requests: list[_Request[T, R]] = []
         self._task: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
         self._has_warned = False
 
     async def __call__(self, items: Sequence[T]) -> Sequence[R]:
-        """Return the answers for `items`. Raises what `call` raises."""
-        waiting: _Waiting[T, R] = _Waiting(items)
-        if waiting.loop is not self._loop:
-            self._note_other_loop(waiting.loop)
-        self._waiting.append(waiting)
+        """Return the results for `items`. Raises what `call` raises."""
+        request: _Request[T, R] = _Request(items)
+        if request.loop is not self._loop:
+            self._check_other_loop(request.loop)
+        self._requests.append(request)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="streamfw combined calls")
-        return await waiting.done
+        return await request.done
 
-    def _note_other_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _check_other_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Warn if two event loops make calls. That works until their calls overlap, so it is not refused."""
         if self._loop is None or not self._loop.is_running():
             self._loop = loop
@@ -71,49 +71,51 @@ class Combined(Generic[T, R]):
             )
 
     async def _run(self) -> None:
-        group: list[_Waiting[T, R]] = []
+        """Make calls until no request is left. If this task is cancelled, fail all requests."""
+        group: list[_Request[T, R]] = []
         try:
-            while self._waiting:
+            while self._requests:
                 group = self._next_group()
                 if group:
-                    await self._answer(group)
-                for _ in range(self._turns):
+                    await self._call_for(group)
+                for _ in range(self._gather_iterations):
                     await asyncio.sleep(0)
         finally:
-            # Only after a cancellation is anybody left.
-            for waiting in (*group, *self._waiting):
-                if not waiting.done.done():
-                    waiting.done.set_exception(BrokerClosed("the connection was closed meanwhile"))
-            self._waiting.clear()
+            # Requests are left only after a cancellation.
+            for request in (*group, *self._requests):
+                if not request.done.done():
+                    request.done.set_exception(BrokerClosed("the connection was closed meanwhile"))
+            self._requests.clear()
             self._task = None
 
-    def _next_group(self) -> list[_Waiting[T, R]]:
-        """Take callers until there are enough items. Those that have given up are left out."""
-        waiting = [one for one in self._waiting if not one.done.cancelled()]
+    def _next_group(self) -> list[_Request[T, R]]:
+        """Take requests up to `_MAX_ITEMS_PER_CALL` items, but at least one. Cancelled requests are dropped."""
+        waiting = [request for request in self._requests if not request.done.cancelled()]
         count = 0
         taken = 0
-        for one in waiting:
-            count += len(one.items)
-            if taken and count > _MOST:
+        for request in waiting:
+            count += len(request.items)
+            if taken and count > _MAX_ITEMS_PER_CALL:
                 break
             taken += 1
-        self._waiting = waiting[taken:]
+        self._requests = waiting[taken:]
         return waiting[:taken]
 
-    async def _answer(self, group: Sequence[_Waiting[T, R]]) -> None:
+    async def _call_for(self, group: Sequence[_Request[T, R]]) -> None:
+        """Make one call for a group of requests, and resolve their futures. After a refusal, try each alone."""
         try:
-            answers = await self._call([item for waiting in group for item in waiting.items])
+            results = await self._call([item for request in group for item in request.items])
         except Exception as error:
             if len(group) > 1 and isinstance(error, BrokerRefused):
-                for waiting in group:
-                    await self._answer([waiting])
+                for request in group:
+                    await self._call_for([request])
                 return
-            for waiting in group:
-                if not waiting.done.done():
-                    waiting.done.set_exception(error)
+            for request in group:
+                if not request.done.done():
+                    request.done.set_exception(error)
             return
-        first = 0
-        for waiting in group:
-            if not waiting.done.done():
-                waiting.done.set_result(answers[first : first + len(waiting.items)])
-            first += len(waiting.items)
+        offset = 0
+        for request in group:
+            if not request.done.done():
+                request.done.set_result(results[offset : offset + len(request.items)])
+            offset += len(request.items)

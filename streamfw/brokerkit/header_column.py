@@ -19,12 +19,12 @@ import msgspec
 from streamfw.errors import ArgumentError
 from streamfw.message import LAST_ERROR, NO_HEADERS, REPLY_TO, Headers, with_due
 
-ASKING = f'"{REPLY_TO}"'.encode()
+REPLY_TO_MARKER = f'"{REPLY_TO}"'.encode()
 """Part of the column's value if the message asks for a reply. (Other messages rarely contain it.)"""
-FAILED = f'"{LAST_ERROR}"'.encode()
-"""The same, if it has a last error."""
-_INTERRUPTED = "streamfw-interrupted"  # seconds since 1970
-_WAS_INTERRUPTED = f'"{_INTERRUPTED}"'.encode()
+LAST_ERROR_MARKER = f'"{LAST_ERROR}"'.encode()
+"""Part of the column's value if the message has a last error."""
+_INTERRUPTED_HEADER = "streamfw-interrupted"  # seconds since 1970
+_INTERRUPTED_MARKER = f'"{_INTERRUPTED_HEADER}"'.encode()
 
 _encode = msgspec.json.encode
 _decode = msgspec.json.decode
@@ -41,10 +41,10 @@ def encode(headers: Headers) -> bytes | None:
         plain = {}
     if len(plain) == len(pairs):
         return _encode(plain)
-    return _encode([(name, _value(value)) for name, value in pairs])
+    return _encode([(name, _encode_value(value)) for name, value in pairs])
 
 
-def _value(value: bytes | None) -> object:
+def _encode_value(value: bytes | None) -> object:
     if value is None:
         return None
     try:
@@ -57,22 +57,25 @@ def decode(raw: bytes | None) -> Headers:
     """Return the `Headers` of a column's value. Raises `ArgumentError` if streamfw did not write it."""
     if raw is None:
         return NO_HEADERS
-    if FAILED in raw or _WAS_INTERRUPTED in raw:
-        return Headers.of(tuple([pair for pair in _all(raw).pairs if pair[0] not in (LAST_ERROR, _INTERRUPTED)]))
-    return _all(raw)
+    if LAST_ERROR_MARKER in raw or _INTERRUPTED_MARKER in raw:
+        return Headers.of(
+            tuple([pair for pair in _decode_all(raw).pairs if pair[0] not in (LAST_ERROR, _INTERRUPTED_HEADER)])
+        )
+    return _decode_all(raw)
 
 
-def _all(raw: bytes) -> Headers:
+def _decode_all(raw: bytes) -> Headers:
+    """Like `decode`, but keep the last error and the time of an interruption."""
     try:
-        read = _decode(raw)
-        if isinstance(read, dict):
-            return Headers.of(tuple([(name, _bytes(value)) for name, value in read.items()]))
-        return Headers.of(tuple([(str(name), _bytes(value)) for name, value in read]))
+        parsed = _decode(raw)
+        if isinstance(parsed, dict):
+            return Headers.of(tuple([(name, _decode_value(value)) for name, value in parsed.items()]))
+        return Headers.of(tuple([(str(name), _decode_value(value)) for name, value in parsed]))
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError, TypeError, KeyError, binascii.Error) as error:
         raise ArgumentError(f"the column headers is not as streamfw writes it: {raw[:60]!r} ({error})") from None
 
 
-def readable(raw: bytes | None) -> Headers:
+def decode_or_empty(raw: bytes | None) -> Headers:
     """Like `decode`, but no headers if streamfw did not write the column. For showing messages."""
     try:
         return decode(raw)
@@ -83,29 +86,29 @@ def readable(raw: bytes | None) -> Headers:
 def last_error(raw: bytes | None) -> str:
     """Return the last error in a column's value, or an empty text."""
     try:
-        return ((raw and _all(raw).raw(LAST_ERROR)) or b"").decode("utf-8", "replace")
+        return ((raw and _decode_all(raw).raw(LAST_ERROR)) or b"").decode("utf-8", "replace")
     except ArgumentError:
         return ""
 
 
 def with_error(raw: bytes | None, error: str) -> bytes | None:
     """Return a column's value with this last error, or without one if it is empty. None: the column stays as it is."""
-    if not error and (raw is None or FAILED not in raw):
+    if not error and (raw is None or LAST_ERROR_MARKER not in raw):
         return None
     try:
         pairs = decode(raw).pairs
     except ArgumentError:
         return None
-    last = ((LAST_ERROR, error.encode("utf-8", "replace")),) if error else ()
-    return encode(Headers.of((*pairs, *last))) or b"{}"
+    error_pairs = ((LAST_ERROR, error.encode("utf-8", "replace")),) if error else ()
+    return encode(Headers.of((*pairs, *error_pairs))) or b"{}"
 
 
-def interruption(raw: bytes | None) -> float:
+def interrupted_at(raw: bytes | None) -> float:
     """Return the time of `with_interruption` in a column's value, or 0."""
-    if raw is None or _WAS_INTERRUPTED not in raw:
+    if raw is None or _INTERRUPTED_MARKER not in raw:
         return 0.0
     try:
-        time = float(_all(raw).raw(_INTERRUPTED) or 0)
+        time = float(_decode_all(raw).raw(_INTERRUPTED_HEADER) or 0)
     except (ArgumentError, ValueError):
         return 0.0
     return time if math.isfinite(time) else 0.0
@@ -114,21 +117,21 @@ def interruption(raw: bytes | None) -> float:
 def with_interruption(raw: bytes | None, time: float) -> bytes | None:
     """Return a column's value for a message whose run was interrupted at this time. None: the column stays as it is."""
     try:
-        pairs = [pair for pair in (() if raw is None else _all(raw).pairs) if pair[0] != _INTERRUPTED]
+        pairs = [pair for pair in (() if raw is None else _decode_all(raw).pairs) if pair[0] != _INTERRUPTED_HEADER]
     except ArgumentError:
         return None
-    return encode(Headers.of((*pairs, (_INTERRUPTED, f"{time:.6f}".encode()))))
+    return encode(Headers.of((*pairs, (_INTERRUPTED_HEADER, f"{time:.6f}".encode()))))
 
 
-def rescheduled(raw: bytes | None, delay: float) -> bytes | None:
+def with_delay(raw: bytes | None, delay: float) -> bytes | None:
     """Return a column's value for a message that is now due in `delay` seconds."""
     try:
-        return encode(with_due(NO_HEADERS if raw is None else _all(raw), delay))
+        return encode(with_due(NO_HEADERS if raw is None else _decode_all(raw), delay))
     except ArgumentError:
         return raw
 
 
-def _bytes(value: object) -> bytes | None:
+def _decode_value(value: object) -> bytes | None:
     if isinstance(value, str):
         return value.encode()
     if value is None:

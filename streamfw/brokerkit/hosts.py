@@ -1,6 +1,6 @@
-"""Remembers the hosts that did not answer, so that a new connection begins with one that does.
+"""Remembers the hosts that did not respond, so that a new connection tries one that does first.
 
-A silent host takes the whole ``connect_timeout``. Callers that connect for a moment, such as the upkeep and the
+An unresponsive host takes the whole ``connect_timeout``. Callers that connect for a moment, such as maintenance and the
 dashboard, wait no longer than that. If each began with the URL's first host, none would ever reach the second.
 """
 
@@ -16,27 +16,27 @@ from streamfw.errors import BrokerUnavailable
 
 Host: TypeAlias = tuple[str, int]
 
-SILENT = 1.0  # seconds after which an attempt that its caller gives up counts as failed
+UNRESPONSIVE_SECONDS = 1.0  # after which an attempt that its caller cancels counts as failed
 
-_failed_at: Final[dict[Host, float]] = {}
+_failed_at: Final[dict[Host, float]] = {}  # by `time.monotonic`, for the whole process
 
 
-def best_first(hosts: Sequence[Host]) -> list[Host]:
+def healthy_first(hosts: Sequence[Host]) -> list[Host]:
     """Return the hosts in their order, but those whose last attempt failed at the end, the latest failure last."""
     return sorted(hosts, key=lambda host: _failed_at.get(host, 0.0))
 
 
 @contextmanager
-def trying(host: Host) -> Iterator[None]:
-    """Record the result of an attempt to connect."""
-    began = time.monotonic()
+def record_attempt(host: Host) -> Iterator[None]:
+    """Record whether the attempt to connect in this context succeeds."""
+    started_at = time.monotonic()
     try:
         yield
     except (BrokerUnavailable, OSError):
         _failed_at[host] = time.monotonic()
         raise
     except asyncio.CancelledError:
-        if time.monotonic() - began >= SILENT:
+        if time.monotonic() - started_at >= UNRESPONSIVE_SECONDS:
             _failed_at[host] = time.monotonic()
         raise
     _failed_at.pop(host, None)

@@ -12,21 +12,26 @@ from contextlib import suppress
 from typing import Final
 
 IDLE_OPTION: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the latter on macOS
-# The first probe after 30 s, and the end after another 30 s without an answer. Systems begin after two hours.
-IDLE: Final = 30
-INTERVAL: Final = 10
-PROBES: Final = 3
-_TIMES: Final = {IDLE_OPTION: IDLE, "TCP_KEEPINTVL": INTERVAL, "TCP_KEEPCNT": PROBES}
+# The first probe after 30 s, and the end after another 30 s without an answer. By default, systems begin after two
+# hours.
+IDLE_SECONDS: Final = 30
+PROBE_INTERVAL_SECONDS: Final = 10
+PROBE_COUNT: Final = 3
+_SOCKET_OPTIONS: Final = {
+    IDLE_OPTION: IDLE_SECONDS,
+    "TCP_KEEPINTVL": PROBE_INTERVAL_SECONDS,
+    "TCP_KEEPCNT": PROBE_COUNT,
+}
 
 
 def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Switch the probes on. Does nothing for a Unix socket or a closed one. An option that the system lacks keeps the
     system's value."""
-    own = transport.get_extra_info("socket")
-    if own is None or own.family not in (socket.AF_INET, socket.AF_INET6):
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     with suppress(OSError):  # the connection has ended already, which its next use reports
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _TIMES.items():
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _SOCKET_OPTIONS.items():
             if hasattr(socket, name):
-                own.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -34,10 +34,10 @@ def read_migrations(folder: Traversable) -> tuple[Migration, ...]:
     names = sorted(name for name in names if name[0].isdigit() and name.endswith(".sql"))
     if not names:
         raise RuntimeError(f"{folder} has no migrations: install streamfw again, with its .sql files")
-    return tuple(_read(folder / name, version) for version, name in enumerate(names, 1))
+    return tuple(_read_migration(folder / name, version) for version, name in enumerate(names, 1))
 
 
-def _read(path: Traversable, version: int) -> Migration:
+def _read_migration(path: Traversable, version: int) -> Migration:
     if not path.name.startswith(f"{version:02}_"):
         raise RuntimeError(f"{path} is migration {version} of its folder: its name must begin with {version:02}_")
     fields: dict[str, str] = {}

@@ -9,13 +9,15 @@ from typing import Any
 from streamfw.errors import redact
 from streamfw.util.near import near
 
-__all__ = ["WrongOptions", "choices_of", "near", "no_broker", "refuse"]
+__all__ = ["WrongOptions", "choices_of", "describe_unknown_broker", "near", "refuse"]
 
 
 def choices_of(kind: Any) -> list[str]:
-    """Return the choices of a literal type, or of a union with one. None for other types."""
-    parts = typing.get_args(kind)
-    return [text for part in parts for text in (typing.get_args(part) or (part,)) if isinstance(text, str)]
+    """Return the choices of a literal type, or of a union with one. The list is empty for other types."""
+    arguments = typing.get_args(kind)
+    return [
+        text for argument in arguments for text in (typing.get_args(argument) or (argument,)) if isinstance(text, str)
+    ]
 
 
 class WrongOptions(ValueError):
@@ -28,10 +30,10 @@ class WrongOptions(ValueError):
 
 def refuse(mistakes: Iterable[str]) -> None:
     """Raise `WrongOptions` if there are any mistakes."""
-    if found := tuple(mistakes):
-        raise WrongOptions(found)
+    if collected := tuple(mistakes):
+        raise WrongOptions(collected)
 
 
-def no_broker(name: object) -> str:
-    """Say that no broker has this name. A URL in its place is shown without its password."""
+def describe_unknown_broker(name: object) -> str:
+    """Return the error text for an unknown broker name. A URL in its place is shown without its password."""
     return f"there is no broker {redact(name) if isinstance(name, str) and '://' in name else name!r}"

@@ -1,12 +1,12 @@
-"""The messages that a subscription by pattern leaves out.
+"""Decides which dead letters and retries a subscription by pattern leaves out.
 
 Dead letters and retries are copies of messages that one group has failed to handle. Their names usually begin with the
 name of the original, so a wildcard would give a healthy group each message several times. A pattern therefore gets them
 only if it spells out what their name adds, such as ``dead`` or ``retry``.
 
 The headers decide, because an ordinary name may be ``player.dead``, and dead letters may have any name. A handler may
-pass a letter's headers on to an ordinary message, so a letter says where it was sent. For letters from before 0.8, the
-words of the name have to tell.
+pass a dead letter's headers on to an ordinary message, so a dead letter records where it was sent. For dead letters
+from before 0.8, the words of the name decide.
 """
 
 from __future__ import annotations
@@ -30,22 +30,24 @@ def is_unasked_copy(pattern: str, name: str, headers: Headers, matches: Callable
 
     `matches` is the broker's test of a pattern against a name.
     """
-    if name.startswith(ON_DEAD_LETTER):  # these letters come again at their usual name
+    if name.startswith(ON_DEAD_LETTER):  # these dead letters arrive again under their usual name
         return True
-    if raw := headers.raw(ORIGIN):
-        origin = raw.decode("utf-8", "replace")
-        seems_unasked = _is_unasked_letter(pattern, name, origin, reads_origin=bool(matches(pattern, origin)))
-        if seems_unasked and _has_inherited_headers(name, origin, headers):
+    if raw_origin := headers.raw(ORIGIN):
+        origin = raw_origin.decode("utf-8", "replace")
+        seems_unrequested = _is_unrequested_dead_letter(
+            pattern, name, origin, reads_origin=bool(matches(pattern, origin))
+        )
+        if seems_unrequested and _has_inherited_headers(name, origin, headers):
             _warn_once_of_inherited_headers(pattern, name)
             return False
-        return seems_unasked
-    if ORIGIN_OFFSET in headers:  # a retry, or a letter that was requeued to a retry topic
-        return not any(_asks_for(pattern, word) for word in ("retry", *_WORD.findall(name)[-1:]))
+        return seems_unrequested
+    if ORIGIN_OFFSET in headers:  # a retry, or a dead letter that was requeued to a retry topic
+        return not any(_spells_out(pattern, word) for word in ("retry", *_WORD.findall(name)[-1:]))
     return False
 
 
 def _has_inherited_headers(name: str, origin: str, headers: Headers) -> bool:
-    """Return whether a message with the headers of a letter is known to be neither a letter nor a retry."""
+    """Return whether a message with the headers of a dead letter is known to be neither a dead letter nor a retry."""
     target = headers.get(LETTER_TO, name)
     if name == target or name.endswith(f"{origin}.dead") or RETRY_ATTEMPT in headers:
         return False
@@ -64,14 +66,19 @@ def _warn_once_of_inherited_headers(pattern: str, name: str) -> None:
     log.warning(text, pattern, name)
 
 
-def _is_unasked_letter(pattern: str, name: str, origin: str, reads_origin: bool) -> bool:
+def _is_unrequested_dead_letter(pattern: str, name: str, origin: str, reads_origin: bool) -> bool:
+    """Return whether `name` looks like the dead letters of `origin`, and `pattern` does not ask for them.
+
+    `reads_origin`: the pattern also matches `origin`.
+    """
     if name == origin:  # a handler has sent it back with all its headers
         return False
     if name.endswith(".dead"):
-        return not _asks_for(pattern, "dead")
+        return not _spells_out(pattern, "dead")
     added_words = set(_WORD.findall(name)) - set(_WORD.findall(origin))
-    return reads_origin and not any(_asks_for(pattern, word) for word in added_words)
+    return reads_origin and not any(_spells_out(pattern, word) for word in added_words)
 
 
-def _asks_for(pattern: str, word: str) -> bool:
+def _spells_out(pattern: str, word: str) -> bool:
+    """Return whether `pattern` contains `word` literally, and no further letter follows it."""
     return re.search(rf"{re.escape(word)}(?![a-z])", pattern, re.IGNORECASE) is not None

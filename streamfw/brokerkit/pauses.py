@@ -1,4 +1,4 @@
-"""The name under which a database keeps the pause of a group."""
+"""The key under which a database stores that a group is paused."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from streamfw.contracts.store.pauses import GroupPause, PauseStore
 
 
 def pause_of(subscription: Subscription, broker_name: str, broker: Broker) -> GroupPause:
-    """Return the pause of a group, as its keeper has it."""
+    """Return the key of a group's pause. It names the broker too, unless the broker stores the pause itself."""
     if broker.offers(PauseStore) or broker.offers(Pausing):
         return GroupPause(subscription.name, subscription.group)
     return GroupPause(subscription.name, subscription.group, broker_name, broker.address())

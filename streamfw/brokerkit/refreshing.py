@@ -16,37 +16,42 @@ from streamfw.contracts.supervisor import Supervisor
 from .secrets import Secret
 from .trouble import Trouble
 
-_SOONEST: Final = 1.0  # seconds between two reads when a token is about to expire
+_MIN_REFRESH_SECONDS: Final = 1.0  # seconds between two reads when a token is about to expire
 
 
-class _Claims(msgspec.Struct):
+class _JwtClaims(msgspec.Struct):
     exp: float
 
 
-def keep_fresh(
-    owner: Supervisor, secret: Secret, sent: str, every: float, send: Callable[[str], Awaitable[None]], trouble: Trouble
+def start_secret_refresh(
+    owner: Supervisor,
+    secret: Secret,
+    last_sent: str,
+    interval: float,
+    send: Callable[[str], Awaitable[None]],
+    trouble: Trouble,
 ) -> asyncio.Task[None]:
-    """Read the secret every `every` seconds, or at half of a token's remaining life, and send it if it has changed.
+    """Start a task that reads the secret every `interval` seconds, and sends it if it differs from `last_sent`.
 
-    `send` raises `BrokerClosed` if the connection has ended, and another `BrokerError` to be tried again. The caller
-    cancels the task with the connection.
+    The task reads earlier, at half of a token's remaining life, if that is shorter. `send` raises `BrokerClosed` if the
+    connection has ended, and another `BrokerError` to be tried again. The caller cancels the task with the connection.
     """
 
     async def refresh() -> None:
-        nonlocal sent
-        await asyncio.sleep(min(every, max(_SOONEST, _life_of(sent) / 2)))
+        nonlocal last_sent
+        await asyncio.sleep(min(interval, max(_MIN_REFRESH_SECONDS, _seconds_until_expiry(last_sent) / 2)))
         current = await secret.read()
-        if current != sent:
+        if current != last_sent:
             await send(current)
-            sent = current
+            last_sent = current
 
     return owner.child().repeat("renewing the secret", refresh, retry=0.0, trouble=trouble)
 
 
-def _life_of(token: str) -> float:
+def _seconds_until_expiry(token: str) -> float:
     """Return the seconds until a JWT expires. Other secrets last for ever."""
     try:
         _, claims, _ = token.split(".")
-        return msgspec.json.decode(base64.urlsafe_b64decode(claims + "=="), type=_Claims).exp - time.time()
+        return msgspec.json.decode(base64.urlsafe_b64decode(claims + "=="), type=_JwtClaims).exp - time.time()
     except (ValueError, msgspec.DecodeError):
         return math.inf

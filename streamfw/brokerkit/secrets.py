@@ -21,9 +21,9 @@ from .urls import tls_context
 Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 """A secret as text, or a function without parameters, sync or async, that returns it."""
 
-_LONGEST: Final = 65_536  # bytes
-_STUCK: Final = 32  # calls of a sync function that have outlasted their callers
-_ALERT: Final = re.compile("ALERT_.*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)")
+_MAX_SECRET_BYTES: Final = 65_536
+_MAX_STUCK_CALLS: Final = 32  # calls of a sync function that have outlasted their callers
+_CERTIFICATE_ALERT: Final = re.compile("ALERT_.*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)")
 
 
 class SecretUnavailable(BrokerUnavailable):
@@ -33,11 +33,11 @@ class SecretUnavailable(BrokerUnavailable):
 class Secret:
     """The options `password` and `password_file` of a broker. It is false if neither is given.
 
-    `option` is the name of the first in errors. Raises `ValueError` for both together, a wrong type, or a file that
-    holds no secret. A function is not called before `read`. No error and no `repr` shows the secret.
+    `option` is what errors call the option `password`. Raises `ValueError` for both together, a wrong type, or a file
+    that holds no secret. A function is not called before `read`. No error and no `repr` shows the secret.
     """
 
-    __slots__ = ("_file", "_option", "_password", "_stuck")
+    __slots__ = ("_file", "_option", "_password", "_stuck_calls")
 
     def __init__(
         self, password: Password | None = None, file: str | os.PathLike[str] | None = None, *, option: str = "password"
@@ -45,7 +45,7 @@ class Secret:
         password = secret_text(password)
         self._password = password
         self._option = option
-        self._stuck: set[Future[object]] = set()
+        self._stuck_calls: set[Future[object]] = set()
         self._file = None if file is None else os.path.abspath(file)
         if password is not None and file is not None:
             raise ValueError(f"{option}_file together with a {option} (as an option or in the URL): give only one")
@@ -53,7 +53,7 @@ class Secret:
             raise ValueError(f"{option}: text, or a function without parameters that returns text, is needed")
         if self._file is not None:
             try:
-                self._from_file(self._file)
+                self._read_file(self._file)
             except SecretUnavailable as error:
                 raise ValueError(str(error)) from None
 
@@ -74,24 +74,27 @@ class Secret:
         A function has `timeout` seconds. A sync one runs in a thread, because it may ask a server.
         """
         if self._file is not None:
-            return self._from_file(self._file)
+            return self._read_file(self._file)
         if not callable(self._password):
             return self._password or ""
-        where = f"the function of {self._option}="
-        if len(self._stuck) >= _STUCK:
-            raise SecretUnavailable(f"{where} has not returned from {len(self._stuck)} calls; give it a timeout")
-        limit = asyncio.timeout(timeout)
+        origin = f"the function of {self._option}="
+        if len(self._stuck_calls) >= _MAX_STUCK_CALLS:
+            raise SecretUnavailable(f"{origin} has not returned from {len(self._stuck_calls)} calls; give it a timeout")
+        timeout_scope = asyncio.timeout(timeout)
         try:
-            async with limit:
-                value = await self._called(self._password)
+            async with timeout_scope:
+                value = await self._call_function(self._password)
         except Exception as error:
             # Its text may quote the secret, so it is neither shown nor chained.
-            problem = f"did not return within {timeout:g} s" if limit.expired() else f"raised {type(error).__name__}"
+            problem = (
+                f"did not return within {timeout:g} s" if timeout_scope.expired() else f"raised {type(error).__name__}"
+            )
         else:
-            return _checked(secret_text(value), where)
-        raise SecretUnavailable(f"{where} {problem}")
+            return _validate_secret(secret_text(value), origin)
+        raise SecretUnavailable(f"{origin} {problem}")
 
-    async def _called(self, function: Callable[[], object]) -> object:
+    async def _call_function(self, function: Callable[[], object]) -> object:
+        """Return the result of the user's function. A sync one runs in a thread, and counts as stuck after a cancel."""
         if inspect.iscoroutinefunction(function):
             value: object = function()
         else:
@@ -99,21 +102,21 @@ class Secret:
             try:
                 value = await asyncio.wrap_future(call)
             except asyncio.CancelledError:
-                self._stuck.add(call)
-                call.add_done_callback(self._stuck.discard)
+                self._stuck_calls.add(call)
+                call.add_done_callback(self._stuck_calls.discard)
                 raise
         return await value if inspect.isawaitable(value) else value
 
-    def _from_file(self, path: str) -> str:
-        where = f"{self._option}_file={path!r}"
+    def _read_file(self, path: str) -> str:
+        origin = f"{self._option}_file={path!r}"
         if os.path.exists(path) and not os.path.isfile(path):  # a pipe would block, and can be read only once
-            raise SecretUnavailable(f"{where}: a regular file is needed")
+            raise SecretUnavailable(f"{origin}: a regular file is needed")
         try:
             with open(path, "rb") as file:
-                data = file.read(2 * _LONGEST)
+                data = file.read(2 * _MAX_SECRET_BYTES)
         except OSError as error:
-            raise SecretUnavailable(f"{where}: cannot be read: {error.strerror}") from None
-        return _checked(data.decode("utf-8-sig", "surrogateescape").rstrip("\r\n"), where)
+            raise SecretUnavailable(f"{origin}: cannot be read: {error.strerror}") from None
+        return _validate_secret(data.decode("utf-8-sig", "surrogateescape").rstrip("\r\n"), origin)
 
 
 def _needs_no_arguments(function: Callable[[], object]) -> bool:
@@ -126,14 +129,17 @@ def _needs_no_arguments(function: Callable[[], object]) -> bool:
     return True
 
 
-def _checked(value: object, where: str) -> str:
+def _validate_secret(value: object, origin: str) -> str:
+    """Return `value` if it is a usable secret, or raise `SecretUnavailable`. `origin` names it in the error."""
     if not isinstance(value, str):
-        raise SecretUnavailable(f"{where} returned {type(value).__name__}; text is needed")
+        raise SecretUnavailable(f"{origin} returned {type(value).__name__}; text is needed")
     data = value.encode(errors="replace")
-    if not 0 < len(data) <= _LONGEST:
-        raise SecretUnavailable(f"{where}: the secret is {f'longer than {_LONGEST} bytes' if data else 'empty'}")
+    if not 0 < len(data) <= _MAX_SECRET_BYTES:
+        raise SecretUnavailable(
+            f"{origin}: the secret is {f'longer than {_MAX_SECRET_BYTES} bytes' if data else 'empty'}"
+        )
     if "\0" in value or data.decode() != value:
-        raise SecretUnavailable(f"{where}: the secret must be text in UTF-8, without NUL")
+        raise SecretUnavailable(f"{origin}: the secret must be text in UTF-8, without NUL")
     return value
 
 
@@ -141,7 +147,7 @@ def certificate_alert(error: BaseException | None) -> str | None:
     """Describe the server's refusal of our certificate, if that caused `error`. In TLS 1.3 it arrives after the
     handshake, so drivers report a lost connection."""
     while error is not None:
-        if isinstance(error, ssl.SSLError) and _ALERT.search(getattr(error, "reason", None) or ""):
+        if isinstance(error, ssl.SSLError) and _CERTIFICATE_ALERT.search(getattr(error, "reason", None) or ""):
             return f"the server needs a valid client certificate ({error.reason})"
         error = error.__cause__
     return None

@@ -5,46 +5,46 @@ from __future__ import annotations
 import re
 from typing import Final, get_args
 
-from streamfw.util.advice import as_url
+from streamfw.util.advice import url_remedy
 from streamfw.util.conversions import url_text
 
 from .option_errors import choices_of
 
-LONGEST_URL: Final = 128 * 1024
-_BLANK: Final = " \t\r\n\xa0\u200b\ufeff"
-_QUOTES: Final = ('""', "''", "``", "“”", "‘’")
-_SWITCHES: Final = {"yes": "true", "on": "true", "no": "false", "off": "false"}
+MAX_URL_LENGTH: Final = 128 * 1024
+_BLANK_CHARACTERS: Final = " \t\r\n\xa0\u200b\ufeff"
+_QUOTE_PAIRS: Final = ('""', "''", "``", "“”", "‘’")
+_BOOLEAN_WORDS: Final = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 _SCHEME: Final = re.compile(r"[\w+.-]+://")
 
 
-def unwrapped(text: str) -> str:
+def strip_quotes(text: str) -> str:
     """Return `text` without the spaces and the pair of quotes around it, which ``docker --env-file`` passes on."""
-    text = text.strip(_BLANK)
-    return text[1:-1].strip(_BLANK) if text[:1] + text[1:][-1:] in _QUOTES else text
+    text = text.strip(_BLANK_CHARACTERS)
+    return text[1:-1].strip(_BLANK_CHARACTERS) if text[:1] + text[1:][-1:] in _QUOTE_PAIRS else text
 
 
-def spelt_for(kind: object, text: str) -> str:
-    """Return a choice, a switch or a number in the spelling that msgspec converts to `kind`. Other text stays."""
-    kinds = get_args(kind) or (kind,)
-    word = text.strip(_BLANK).lower()
-    if str in kinds:
+def normalize_spelling(annotation: object, text: str) -> str:
+    """Return a choice, a switch or a number in the spelling that msgspec converts to `annotation`. Other text stays."""
+    allowed_types = get_args(annotation) or (annotation,)
+    word = text.strip(_BLANK_CHARACTERS).lower()
+    if str in allowed_types:
         return text
-    if choices := choices_of(kind):
-        return text if text in choices else next((one for one in choices if one.lower() == word), text)
-    if bool in kinds:
-        return _SWITCHES.get(word, word)
-    return word if int in kinds or float in kinds else text
+    if choices := choices_of(annotation):
+        return text if text in choices else next((choice for choice in choices if choice.lower() == word), text)
+    if bool in allowed_types:
+        return _BOOLEAN_WORDS.get(word, word)
+    return word if int in allowed_types or float in allowed_types else text
 
 
 def clean_url(url: str) -> str:
     """Return `url` unwrapped, with its scheme in lower case. Raises `ValueError`, which shows no part of it."""
-    given: object = url_text(url)
-    if not isinstance(given, str):
-        raise ValueError(f"url: text is needed, not {type(given).__name__}{as_url(given)}")
-    url = given
-    if len(url) > LONGEST_URL:
-        raise ValueError(f"url: has {len(url):,} characters; the limit is {LONGEST_URL:,}")
-    url = unwrapped(url)
+    value: object = url_text(url)
+    if not isinstance(value, str):
+        raise ValueError(f"url: text is needed, not {type(value).__name__}{url_remedy(value)}")
+    url = value
+    if len(url) > MAX_URL_LENGTH:
+        raise ValueError(f"url: has {len(url):,} characters; the limit is {MAX_URL_LENGTH:,}")
+    url = strip_quotes(url)
     if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", url):
         raise ValueError("url: has a line break, a control character or bytes that are not UTF-8 in it")
     if scheme := _SCHEME.match(url):

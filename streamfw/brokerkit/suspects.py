@@ -1,4 +1,4 @@
-"""Isolates and buries messages that may have killed their process, on every broker.
+"""Isolates and dead-letters messages that may have killed their process, on every broker.
 
 A source supplies the evidence, as one number per message. `recovered` counts the crashes that are known to have
 happened while the message was delivered. An orderly stop adds nothing.
@@ -10,15 +10,16 @@ happened while the message was delivered. An orderly stop adds nothing.
 - A message beyond its attempts becomes a dead letter without its handler only if it was alone when the process died
   (`recovered` from ALONE on). So no message is lost for another's crash, but crashes can cost deliveries beyond
   `attempts`.
-- If a suspect survives for `PATIENCE`, or waits for a reply or for the limit of its key, that is stored (`recovered`
-  from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and next time it
-  stays alone for up to `LONGEST`.
-- A handler that has outlasted `PATIENCE` is not waited for again. While it runs no suspect can be alone, so suspects
-  begin at once and stop nothing.
+- If a suspect survives for `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key, that is stored
+  (`recovered` from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and
+  next time it stays alone for up to `LONG_ISOLATION_SECONDS`.
+- A handler that has outlasted `ISOLATION_SECONDS` is not waited for again. While it runs no suspect can be alone, so
+  suspects start at once and stop nothing.
 - Reply queues are never stopped, because a suspect may wait for a reply.
-- A killer may never be alone when it kills: another handler does not end, or the killer needs more than `LONGEST`. So
-  after `_SPARE` deliveries beyond its attempts, a suspect counts as alone beside running handlers. After twice as many,
-  it also does after `LONGEST`. That comes later, so a quick killer ends before an endless handler is blamed for it.
+- A message that kills its process may never be alone when it does: another handler does not end, or the crash takes
+  longer than `LONG_ISOLATION_SECONDS`. So after `_EXTRA_DELIVERIES` deliveries beyond its attempts, a suspect counts as
+  alone beside running handlers. After twice as many, it also does after `LONG_ISOLATION_SECONDS`. That comes later, so
+  a message that crashes quickly is dead-lettered before an endless handler is blamed for it.
 
 Before a source delivers a message, it takes these steps:
 
@@ -49,20 +50,20 @@ from .backoff import backoff
 
 __all__ = ["ALONE", "SURVIVED", "Evidence", "Isolator", "bury", "is_condemned", "is_suspect", "mark", "together"]
 
-D = TypeVar("D", bound=Delivery)
-_D = TypeVar("_D", bound=Delivery, contravariant=True)
+DeliveryT = TypeVar("DeliveryT", bound=Delivery)
+_DeliveryT_contra = TypeVar("_DeliveryT_contra", bound=Delivery, contravariant=True)
 
 ALONE: Final = 100
-"""The level of `recovered` for a message that began while no other handler ran in its process."""
+"""The level of `recovered` for a message that started while no other handler ran in its process."""
 SURVIVED: Final = 1000
 """The level of `recovered` for a suspect that outlived its time alone, so that a later crash proves nothing."""
 PROCESS_DIED: Final = "ProcessDied"
 # Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
-PATIENCE = 30.0
-LONGEST = 300.0  # seconds that other handlers wait for a suspect that has survived before
-_SPARE: Final = 3  # deliveries
-LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
-_BURIAL: Final = 5.0  # seconds that other messages wait for a dead letter
+ISOLATION_SECONDS = 30.0
+LONG_ISOLATION_SECONDS = 300.0  # seconds that other handlers wait for a suspect that has survived before
+_EXTRA_DELIVERIES: Final = 3  # beyond its attempts; then a suspect counts as alone beside running handlers
+POLL_SECONDS: Final = 0.05  # between two checks of a condition that has no signal
+_DEAD_LETTER_WAIT_SECONDS: Final = 5.0  # how long other messages wait for a dead letter
 
 
 class _Pump(Protocol):
@@ -74,6 +75,8 @@ class _Pump(Protocol):
 
 
 class _Subscription(Protocol):
+    """The part of `Subscription` that is needed here."""
+
     @property
     def name(self) -> str: ...
 
@@ -97,23 +100,26 @@ def is_condemned(recovered: int, attempt: int, attempts: int | None) -> bool:
 
 def together(recovered: int, capacity: int) -> int:
     """Return the size of the group in which a suspect may run. `capacity`: how many messages the workers can take."""
-    return max(1, capacity >> 3 * max(0, recovered - 1))
+    return max(1, capacity >> 3 * max(0, recovered - 1))  # Each crash after the first divides the group by 8.
 
 
 def mark(recovered: int, level: int) -> int:
     """Return `recovered` with its level set to ALONE or SURVIVED."""
-    return level + min(recovered % ALONE, 50)
+    return level + min(recovered % ALONE, 50)  # The remainder below ALONE is the count of crashes.
 
 
-def names(ids: Sequence[str]) -> str:
+def format_ids(ids: Sequence[str]) -> str:
     """Return a few message ids for a log line."""
     return ", ".join(map(one_line, ids[:5])) + (f" and {len(ids) - 5} more" if len(ids) > 5 else "")
 
 
-def cause_of_death(attempts: int | None, why: str = "") -> str:
-    """Return the reason in the dead letter of a condemned message. `why` it ends, if it has attempts left."""
-    why = why or f"its {attempts} attempts are used up"
-    return f"its process died or stopped responding while it was handled alone, and {why}"
+def cause_of_death(attempts: int | None, explanation: str = "") -> str:
+    """Return the reason in the dead letter of a condemned message.
+
+    `explanation` says why it ends with attempts left.
+    """
+    explanation = explanation or f"its {attempts} attempts are used up"
+    return f"its process died or stopped responding while it was handled alone, and {explanation}"
 
 
 async def bury(
@@ -125,41 +131,43 @@ async def bury(
 ) -> None:
     """Let the pump make the dead letter of a condemned message, and wait a while until the message is settled.
 
-    `is_open` returns whether the source still holds the unsettled delivery. `pause` is awaited between two looks at it.
+    `is_open` returns whether the source still holds the unsettled delivery. `pause` is awaited between two calls of it.
     `why` replaces the usual end of the reason, which says that the attempts are used up.
     """
     outcome = DeadLetter(cause_of_death(subscription.attempts, why))
     outcome.error_type = PROCESS_DIED
     delivery.attempt -= 1
     subscription.pump.end_unhandled(delivery, outcome)
-    end = time.monotonic() + _BURIAL
-    while is_open() and time.monotonic() < end:
+    deadline = time.monotonic() + _DEAD_LETTER_WAIT_SECONDS
+    while is_open() and time.monotonic() < deadline:
         await pause()
 
 
-class Evidence(Protocol[_D]):
+class Evidence(Protocol[_DeliveryT_contra]):
     """The facts that a source knows and stores about its suspects."""
 
-    async def rests(self, seconds: float, but: Sequence[_D] = ()) -> bool:
+    async def rests(self, seconds: float, but: Sequence[_DeliveryT_contra] = ()) -> bool:
         """Wait at most `seconds` until no delivery of the source runs or is about to. Return whether that is so. `but`:
         suspects that were not delivered yet."""
 
-    async def note_begin(self, suspects: Sequence[_D], alone: bool) -> bool:
+    async def note_begin(self, suspects: Sequence[_DeliveryT_contra], alone: bool) -> bool:
         """Store that the suspects begin. If `alone` is True, there is one suspect, and a crash proves it guilty. Return
         False if the suspects must not begin after all. May raise `BrokerError`."""
 
-    async def note_end(self, suspects: Sequence[_D], survived: bool) -> None:
+    async def note_end(self, suspects: Sequence[_DeliveryT_contra], survived: bool) -> None:
         """Store that other handlers run again. If `survived` is True, a later crash does not prove the suspect guilty,
         which matters while it is unsettled. After a `BrokerError`, the suspect stays alone and the call is repeated."""
 
 
-class Isolator(Generic[D]):
+class Isolator(Generic[DeliveryT]):
     """Runs the suspects of one source while no other handler runs in the process.
 
-    `active`: the other handlers are stopped. The source must deliver nothing else meanwhile.
+    - `active`: the other handlers are stopped. The source must deliver nothing else meanwhile.
+    - `needs_others`: set when a suspect waits for something that needs other handlers, such as a reply.
+    - `watch`: the task that lets the other handlers run again.
     """
 
-    def __init__(self, subscription: _Subscription, evidence: Evidence[D], log: Logger) -> None:
+    def __init__(self, subscription: _Subscription, evidence: Evidence[DeliveryT], log: Logger) -> None:
         self._subscription = subscription
         self._evidence = evidence
         self._log = log
@@ -168,77 +176,92 @@ class Isolator(Generic[D]):
         self.watch: asyncio.Task[None] | None = None
         self._tasks = Supervisor()
 
-    async def begin(self, suspects: Sequence[D], recovered: int, interrupted: Callable[[], bool]) -> bool:
+    async def begin(self, suspects: Sequence[DeliveryT], recovered: int, interrupted: Callable[[], bool]) -> bool:
         """Stop the other handlers, and store the evidence. If this returns True, `Source.fetch` must return the
         suspects without another suspension. `recovered`: their highest count. `interrupted` ends the wait."""
-        clearing = self._tasks.call("isolating a suspect", self._clear(suspects, insist=recovered >= SURVIVED))
+        stopping_others = self._tasks.call(
+            "isolating a suspect", self._stop_other_handlers(suspects, wait_for_long_runners=recovered >= SURVIVED)
+        )
         try:
             try:
-                while not clearing.done() and not interrupted():
-                    await asyncio.wait([clearing], timeout=LOOK)
+                while not stopping_others.done() and not interrupted():
+                    await asyncio.wait([stopping_others], timeout=POLL_SECONDS)
             finally:
-                await ended((clearing,))
-            quiet = not clearing.cancelled() and clearing.result()
-            alone = len(suspects) == 1 and (quiet or self._beyond_attempts(suspects[0]) > _SPARE)
-            begins = not clearing.cancelled() and not interrupted() and await self._evidence.note_begin(suspects, alone)
+                await ended((stopping_others,))
+            is_quiet = not stopping_others.cancelled() and stopping_others.result()
+            is_alone = len(suspects) == 1 and (
+                is_quiet or self._deliveries_beyond_attempts(suspects[0]) > _EXTRA_DELIVERIES
+            )
+            may_start = (
+                not stopping_others.cancelled()
+                and not interrupted()
+                and await self._evidence.note_begin(suspects, is_alone)
+            )
         except BaseException:
             self.end()
             raise
-        if not begins or not (quiet or alone or recovered >= SURVIVED):  # a crash would prove nothing
+        if not may_start or not (is_quiet or is_alone or recovered >= SURVIVED):  # a crash would prove nothing
             self.end()
-            return begins
+            return may_start
         text = "messages %s of %r may have killed their process: they are handled apart from all others"
-        self._log.warning(text, _ids(suspects), self._subscription)
-        self.watch = self._tasks.spawn("watching a suspect", self._watch(suspects, recovered, alone))
+        self._log.warning(text, _format_message_ids(suspects), self._subscription)
+        self.watch = self._tasks.spawn("watching a suspect", self._watch_suspects(suspects, recovered, is_alone))
         return True
 
-    def _beyond_attempts(self, suspect: D) -> int:
+    def _deliveries_beyond_attempts(self, suspect: DeliveryT) -> int:
         """Return how many deliveries, with this one, the suspect has had beyond its attempts."""
         attempts = self._subscription.attempts
         return 0 if attempts is None else suspect.attempt - attempts
 
-    async def _clear(self, suspects: Sequence[D], insist: bool) -> bool:
-        """Return whether no handler of the app runs. `insist`: wait even for those that have outlasted a wait."""
-        pump = self._subscription.pump
-        rests = self._evidence.rests
-        solo = pump.solo
-        end = time.monotonic() + PATIENCE
+    async def _stop_other_handlers(self, suspects: Sequence[DeliveryT], wait_for_long_runners: bool) -> bool:
+        """Stop the app's other handlers from starting, wait for the running ones, and return whether none runs.
 
-        def patience() -> float:
-            return 0.0 if solo.has_long_runner and not insist else max(0.0, end - time.monotonic())
+        `wait_for_long_runners`: wait even for handlers that have outlasted an earlier wait.
+        """
+        pump = self._subscription.pump
+        wait_until_idle = self._evidence.rests
+        solo = pump.solo
+        deadline = time.monotonic() + ISOLATION_SECONDS
+
+        def seconds_left() -> float:
+            return 0.0 if solo.has_long_runner and not wait_for_long_runners else max(0.0, deadline - time.monotonic())
 
         name = self._subscription.name
-        await rests(patience(), suspects)  # the other subscribers need not wait for this
-        reason = f"message {_ids(suspects)} of {name!r} may have killed its process and must run apart"
-        quiet = await solo.enter(pump, patience, reason)
+        await wait_until_idle(seconds_left(), suspects)  # the other subscribers need not wait for this
+        reason = f"message {_format_message_ids(suspects)} of {name!r} may have killed its process and must run apart"
+        is_quiet = await solo.enter(pump, seconds_left, reason)
         self.active = True
         solo.alone = self
-        quiet = await rests(patience(), suspects) and quiet  # it may have stood aside for another source
+        # This source may have let another source go first.
+        is_quiet = await wait_until_idle(seconds_left(), suspects) and is_quiet
         solo.keep_retries_waiting()
         self.needs_others.clear()
-        if not quiet:
+        if not is_quiet:
             solo.note_long_runners()
-        return quiet
+        return is_quiet
 
-    async def _watch(self, suspects: Sequence[D], recovered: int, alone: bool) -> None:
+    async def _watch_suspects(self, suspects: Sequence[DeliveryT], recovered: int, is_alone: bool) -> None:
         """Let other handlers run again when the suspects have ended, need them, or have survived for long enough."""
         evidence = self._evidence
-        stays_blamed = alone and recovered >= SURVIVED
-        end = time.monotonic() + (LONGEST if stays_blamed else PATIENCE)
+        # If the suspect has survived before, it stays marked as alone, so a later crash still counts against it.
+        stays_blamed = is_alone and recovered >= SURVIVED
+        deadline = time.monotonic() + (LONG_ISOLATION_SECONDS if stays_blamed else ISOLATION_SECONDS)
         try:
-            while not (over := await evidence.rests(LOOK)) and not self.needs_others.is_set():
-                if time.monotonic() >= end:
+            while not (have_finished := await evidence.rests(POLL_SECONDS)) and not self.needs_others.is_set():
+                if time.monotonic() >= deadline:
                     self._subscription.pump.solo.note_long_runners()
-                    stays_blamed = stays_blamed and self._beyond_attempts(suspects[0]) > 2 * _SPARE
+                    stays_blamed = (
+                        stays_blamed and self._deliveries_beyond_attempts(suspects[0]) > 2 * _EXTRA_DELIVERIES
+                    )
                     break
-            await self._note_end(suspects, survived=alone and (over or not stays_blamed))
+            await self._store_end(suspects, survived=is_alone and (have_finished or not stays_blamed))
         finally:
             if self.watch is asyncio.current_task():
                 self.watch = None
                 self.end()
 
-    async def _note_end(self, suspects: Sequence[D], survived: bool) -> None:
-        """Try until it is stored, because the evidence still says that the suspect is alone."""
+    async def _store_end(self, suspects: Sequence[DeliveryT], survived: bool) -> None:
+        """Store that other handlers run again. Retry until it works, because the evidence still says "alone"."""
         for failures in count():
             try:
                 await self._evidence.note_end(suspects, survived)
@@ -263,5 +286,5 @@ class Isolator(Generic[D]):
         await self._tasks.cancel()
 
 
-def _ids(suspects: Sequence[Delivery]) -> str:
-    return names([one.message_id for one in suspects])
+def _format_message_ids(suspects: Sequence[Delivery]) -> str:
+    return format_ids([suspect.message_id for suspect in suspects])

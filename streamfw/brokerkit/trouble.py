@@ -8,19 +8,19 @@ from typing import Literal
 
 from streamfw.errors import BrokerError
 
-_QUIET = 60.0  # seconds between two lines about one outage
+_LOG_INTERVAL_SECONDS = 60.0  # between two lines about one outage
 
 
 class Trouble:
     """Logs the first failure of a task, then one per minute, and the recovery."""
 
-    __slots__ = ("_failures", "_log", "_logged", "_task", "state", "text")
+    __slots__ = ("_failures", "_log", "_logged_at", "_task", "state", "text")
 
     def __init__(self, log: logging.Logger, task: str) -> None:
         self._log = log
         self._task = task
         self._failures = 0
-        self._logged = 0.0
+        self._logged_at = 0.0
         self.text: str | None = None
         """The reason for a health report. None while the task works."""
         self.state: Literal["away", "blocked"] = "blocked"
@@ -32,8 +32,8 @@ class Trouble:
         self.state = "away" if isinstance(error, BrokerError) and error.transient else "blocked"
         self._failures += 1
         now = time.monotonic()
-        if self._failures == 1 or now - self._logged >= _QUIET:
-            self._logged = now
+        if self._failures == 1 or now - self._logged_at >= _LOG_INTERVAL_SECONDS:
+            self._logged_at = now
             self._log.warning("%s (failure %d); trying again", self.text, self._failures)
 
     def worked(self) -> None:

@@ -17,11 +17,11 @@ from urllib.parse import unquote
 
 import msgspec
 
-from streamfw.util.advice import as_text
+from streamfw.util.advice import text_remedy
 from streamfw.util.conversions import name_text, path_text, secret_text, url_text
 
 from .option_errors import choices_of, near, refuse
-from .spelling import clean_url, spelt_for
+from .spelling import clean_url, normalize_spelling
 
 __all__ = ["BrokerOptions", "OptionReader", "UrlReader", "number", "range_mistakes", "tls_context", "tls_mistakes"]
 
@@ -33,16 +33,16 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
         return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in self.__rich_repr__())})"
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        given = ((name, getattr(self, name)) for name in self.__struct_fields__)
-        return [(name, "***" if name == "password" else value) for name, value in given if value is not None]
+        fields = ((name, getattr(self, name)) for name in self.__struct_fields__)
+        return [(name, "***" if name == "password" else value) for name, value in fields if value is not None]
 
 
 def _is_password(option: str) -> bool:
     return option.endswith("password")
 
 
-def _plain(option: str, value: object) -> object:
-    """Return the value of an argument as text, if it stands for text."""
+def _as_plain_text(option: str, value: object) -> object:
+    """Return an argument as `str` if it is an object that stands for text, such as a path. Other values stay."""
     value = path_text(value)
     if _is_password(option):
         return secret_text(value)
@@ -54,8 +54,8 @@ def _plain(option: str, value: object) -> object:
 class OptionReader:
     """Reads the options of a broker, which are the fields of `settings`, from text and from arguments.
 
-    `hidden`: fields that are no options. `elsewhere`: fields that are set in another way, and which one.
-    `aliases`: the names that options have in the URLs of other clients.
+    `hidden`: fields that are no options. `elsewhere`: fields that are set in another way, each with the advice that its
+    error gives. `aliases`: the names that options have in the URLs of other clients.
     """
 
     def __init__(
@@ -68,62 +68,63 @@ class OptionReader:
     ) -> None:
         self._aliases = aliases or {}
         fields = msgspec.structs.fields(settings)
-        self._elsewhere = elsewhere or {}
-        self.names = tuple(field.name for field in fields if field.name not in (*hidden, *self._elsewhere))
+        self._set_elsewhere = elsewhere or {}
+        self.names = tuple(field.name for field in fields if field.name not in (*hidden, *self._set_elsewhere))
         self._types = {field.name: field.type for field in fields}
 
     def query(self, text: str) -> dict[str, Any]:
         """Return the options in the query of a URL. Raises `ValueError`."""
-        found: dict[str, Any] = {}
+        options: dict[str, Any] = {}
         mistakes = []
-        for part in text.split("&") if text else ():
-            name, _, value = part.partition("=")
-            if not part:
+        for pair in text.split("&") if text else ():
+            name, _, value = pair.partition("=")
+            if not pair:
                 continue
             name = self._aliases.get(name, name)
-            if any(map(_is_password, found)) and name not in self.names:
+            if any(map(_is_password, options)) and name not in self.names:
                 raise ValueError("url: has an unknown option, or an '&' in its password, which is written %26")
-            if not _is_password(name) and any(map(self._is_option, re.findall(r"[?; ]([\w.]+)=", value))):
+            if not _is_password(name) and any(map(self._looks_like_option, re.findall(r"[?; ]([\w.]+)=", value))):
                 raise ValueError(f"url: the option behind {name!r} must follow after '&'")
-            if name in found:
+            if name in options:
                 mistakes.append(f"url: option {name!r} stands in it twice")
             try:
-                found[name] = self._converted(name, unquote(value), strict=False)
+                options[name] = self._convert_option(name, unquote(value), strict=False)
             except ValueError as error:
                 mistakes.append(str(error))
         refuse(mistakes)
-        return found
+        return options
 
-    def _is_option(self, word: str) -> bool:
-        """Other words may be a part of free text, such as the name of a connection."""
+    def _looks_like_option(self, word: str) -> bool:
+        """Return whether `word` may name an option. Other words may be free text, such as the name of a connection."""
         return word in self.names or re.search("ssl|sasl|channel|pass|pwd|secret|token|key", word.lower()) is not None
 
     def given(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that are not None, converted to their types. Raises `ValueError`."""
         return {
-            name: self._converted(name, _plain(name, value), strict=True)
+            name: self._convert_option(name, _as_plain_text(name, value), strict=True)
             for name, value in options.items()
             if value is not None
         }
 
-    def _converted(self, name: str, value: object, strict: bool) -> Any:
-        if name in self._elsewhere:
-            raise ValueError(f"{name}: {self._elsewhere[name]}")
+    def _convert_option(self, name: str, value: object, strict: bool) -> Any:
+        """Return `value` in the type of the option `name`. Without `strict`, text is converted too, as from a URL."""
+        if name in self._set_elsewhere:
+            raise ValueError(f"{name}: {self._set_elsewhere[name]}")
         if name not in self.names:
             raise ValueError(f"unknown option {name!r}{near(name, self.names)}")
         if not strict and isinstance(value, str):
-            value = spelt_for(self._types[name], value)
+            value = normalize_spelling(self._types[name], value)
         if _is_password(name) and callable(value):
             return value
         try:
             return msgspec.convert(value, str if _is_password(name) else self._types[name], strict=strict)
         except msgspec.ValidationError as error:
-            shown = "" if _is_password(name) else f"={value!r}"
-            named = choices_of(self._types[name])
-            needed = f"one of {', '.join(named)} is needed" if named else str(error)
-            if needed.startswith("Expected `str") and not _is_password(name):
-                needed += as_text(value)
-            raise ValueError(f"{name}{shown}: {needed}") from None
+            shown_value = "" if _is_password(name) else f"={value!r}"
+            choices = choices_of(self._types[name])
+            problem = f"one of {', '.join(choices)} is needed" if choices else str(error)
+            if problem.startswith("Expected `str") and not _is_password(name):
+                problem += text_remedy(value)
+            raise ValueError(f"{name}{shown_value}: {problem}") from None
 
 
 class UrlReader:
@@ -153,11 +154,11 @@ class UrlReader:
         elsewhere = {"tls": f"write {secure}:// in the URL"}
         self._options = OptionReader(settings, hidden=(hosts,), elsewhere=elsewhere, aliases=aliases)
         self._ports = ports
-        self._secure = f"{secure}://"
-        self._form = f"{form} is needed"
+        self._secure_prefix = f"{secure}://"
+        self._form_advice = f"{form} is needed"
         self._path = path
-        quoted = "user and password" if path is None else f"user, password and {path}"
-        self._escapes = f"special characters in {quoted} are percent-encoded ('/' is %2F, '@' is %40)"
+        encoded_parts = "user and password" if path is None else f"user, password and {path}"
+        self._escape_advice = f"special characters in {encoded_parts} are percent-encoded ('/' is %2F, '@' is %40)"
 
     def read(self, url: str, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the given values, with ``hosts`` as pairs of name and port, and ``tls``.
@@ -165,53 +166,60 @@ class UrlReader:
         An option that is None counts as not given. If an option is in the URL's query and in the arguments, the
         argument wins. Raises `ValueError`, which names the option but never shows what may be a password.
         """
-        scheme, colon, rest = clean_url(url).partition("://")
-        if not colon or scheme not in self._ports:
-            raise ValueError(f"url: {self._form}")
+        scheme, separator, rest = clean_url(url).partition("://")
+        if not separator or scheme not in self._ports:
+            raise ValueError(f"url: {self._form_advice}")
         authority = re.split("[/?#]", rest, maxsplit=1)[0]
         if "@" in rest[len(authority) :]:  # otherwise a part of the password could be shown as an option
-            raise ValueError(f"url: '@' behind '/', '?' or '#'; {self._escapes}")
+            raise ValueError(f"url: '@' behind '/', '?' or '#'; {self._escape_advice}")
         if "#" in rest:
-            raise ValueError(f"url: '#' has no meaning in it; {self._escapes}")
+            raise ValueError(f"url: '#' has no meaning in it; {self._escape_advice}")
         login, _, hosts = authority.rpartition("@")
-        place, _, query = rest[len(authority) :].partition("?")
-        values = {"hosts": self._hosts(hosts, self._ports[scheme]), "tls": f"{scheme}://" == self._secure}
-        values |= _login(login) | self._path_option(place.removeprefix("/")) | self._options.query(query)
+        url_path, _, query = rest[len(authority) :].partition("?")
+        values = {"hosts": self._parse_hosts(hosts, self._ports[scheme]), "tls": f"{scheme}://" == self._secure_prefix}
+        values |= _parse_login(login) | self._parse_path(url_path.removeprefix("/")) | self._options.query(query)
         values |= self._options.given(options)
         if values.get("username") and values.get("password") is None and "password_file" not in values:
             # Not shown, because redis-cli and others take the password in this place.
             raise ValueError(f"a username without a password: {scheme}://user:password@.. is needed")
         return values
 
-    def _hosts(self, text: str, port: int) -> tuple[tuple[str, int], ...]:
+    def _parse_hosts(self, text: str, default_port: int) -> tuple[tuple[str, int], ...]:
         if not text:
-            raise ValueError(f"url: no host; {self._form}")
-        return tuple(_host_and_port(host.strip(), port, f"{self._form}; {self._escapes}") for host in text.split(","))
+            raise ValueError(f"url: no host; {self._form_advice}")
+        return tuple(
+            _host_and_port(host.strip(), default_port, f"{self._form_advice}; {self._escape_advice}")
+            for host in text.split(",")
+        )
 
-    def _path_option(self, text: str) -> dict[str, str]:
+    def _parse_path(self, text: str) -> dict[str, str]:
+        """Return the option that the path of a URL sets, or nothing for an empty path."""
         if not text:
             return {}
         if self._path is None or "/" in text:
             allowed = "nothing" if self._path is None else f"one {self._path}"
-            raise ValueError(f"url: {allowed} belongs between the hosts and '?'; {self._form}; {self._escapes}")
+            raise ValueError(
+                f"url: {allowed} belongs between the hosts and '?'; {self._form_advice}; {self._escape_advice}"
+            )
         return {self._path: unquote(text)}
 
 
 _HOST: Final = re.compile(r"(\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::(\d{1,5}))?")
 
 
-def _login(text: str) -> dict[str, str]:
+def _parse_login(text: str) -> dict[str, str]:
+    """Return the options in ``user:password``, the part of a URL before the "@"."""
     if not text:
         return {}
     username, colon, password = text.partition(":")
-    found = {"username": unquote(username)}
-    return found | {"password": unquote(password)} if colon else found
+    options = {"username": unquote(username)}
+    return options | {"password": unquote(password)} if colon else options
 
 
 def _host_and_port(text: str, default: int, advice: str) -> tuple[str, int]:
     """Split a host of a URL from its port. An IPv6 address keeps its brackets."""
     match = _HOST.fullmatch(text)
-    # The text may be a part of a password.
+    # The errors do not quote the text, because it may be a part of a password.
     if match is None:
         raise ValueError(f"url: malformed host or port; {advice}, IPv6 addresses stand in brackets")
     port = int(match[2] or default)
@@ -226,10 +234,10 @@ def range_mistakes(
     """Return the options outside of their range. Those in `whole` must be integers."""
     for name, (low, high) in ranges.items():
         value: object = getattr(settings, name)
-        kinds = int if name in whole else (int, float)
-        if not isinstance(value, kinds) or isinstance(value, bool) or not low <= value <= high:
-            kind = "a whole number" if name in whole else "a number"
-            yield f"{name}={value!r}: {kind} from {number(low)} to {number(high)} is needed"
+        allowed_types = int if name in whole else (int, float)
+        if not isinstance(value, allowed_types) or isinstance(value, bool) or not low <= value <= high:
+            description = "a whole number" if name in whole else "a number"
+            yield f"{name}={value!r}: {description} from {number(low)} to {number(high)} is needed"
 
 
 def number(value: float) -> str:
@@ -253,10 +261,12 @@ def tls_context(
     """Return the TLS context for these PEM files: trusted certificates (None: the system's), our certificate, and its
     key. `verify` and `check_hostname` say whether the server's certificate and its name are verified."""
     files = (("ca", ca), ("cert", cert), ("key", key))
-    return _context(verify, check_hostname, *(path and (path, _changed(option, path)) for option, path in files))
+    return _load_tls_context(
+        verify, check_hostname, *(path and (path, _file_digest(option, path)) for option, path in files)
+    )
 
 
-def _changed(option: str, path: str) -> bytes:
+def _file_digest(option: str, path: str) -> bytes:
     """Return a digest of the file, so that a renewed certificate is loaded even if its time is the same."""
     try:
         with open(path, "rb") as file:
@@ -265,12 +275,14 @@ def _changed(option: str, path: str) -> bytes:
         raise ValueError(f"{option}={path!r}: cannot be read: {error.strerror}") from None
 
 
-_File: TypeAlias = "tuple[str, bytes] | None"
+_PathAndDigest: TypeAlias = "tuple[str, bytes] | None"
 
 
 @lru_cache(maxsize=16)
-def _context(verify: bool, check_hostname: bool, ca: _File, cert: _File, key: _File) -> ssl.SSLContext:
-    """Created once per set of files."""
+def _load_tls_context(
+    verify: bool, check_hostname: bool, ca: _PathAndDigest, cert: _PathAndDigest, key: _PathAndDigest
+) -> ssl.SSLContext:
+    """Return a TLS context for these files. It is cached until the digest of one of them changes."""
     try:
         context = ssl.create_default_context(cafile=ca[0] if ca else None)
     except ssl.SSLError as error:

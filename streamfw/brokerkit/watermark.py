@@ -28,9 +28,9 @@ from typing import Final
 
 __all__ = ["Watermark"]
 
-_GAP: Final = b"\2"
-_DIGITS: Final = bytes.maketrans(b"\0\1\2", b"010")
-_WIDE: Final = 4096
+_GAP: Final = b"\2"  # the byte of a position that was never delivered
+_BYTES_TO_DIGITS: Final = bytes.maketrans(b"\0\1\2", b"010")
+_WIDE_GAP: Final = 4096
 """Wider gaps start another run instead of being filled with bytes."""
 
 
@@ -41,15 +41,15 @@ class Watermark:
     passed it.
     """
 
-    __slots__ = ("_base", "_end", "_later", "_open", "_ring")
+    __slots__ = ("_base", "_end", "_later_runs", "_open_count", "_states")
 
     def __init__(self, start: int) -> None:
         self._base = start  # position of the first byte
         self._end = start  # one past the last held or skipped position
-        self._ring = bytearray()
-        self._open = 0
-        # Runs behind a wide gap: (base, ring), rising. Almost always empty.
-        self._later: list[tuple[int, bytearray]] = []
+        self._states = bytearray()  # one byte per position: 1 open, 0 resolved, 2 a gap
+        self._open_count = 0
+        # The runs behind a wide gap, as (first position, states), in rising order. Almost always empty.
+        self._later_runs: list[tuple[int, bytearray]] = []
 
     @property
     def end(self) -> int:
@@ -59,7 +59,7 @@ class Watermark:
     @property
     def open(self) -> int:
         """The number of open positions."""
-        return self._open
+        return self._open_count
 
     @property
     def window(self) -> int:
@@ -70,113 +70,113 @@ class Watermark:
         """Hold `count` positions from `position` on. Raises `ValueError` for a position that was held before."""
         if position < self._end or count < 1:
             raise ValueError(f"position {position} (and {count - 1} more) cannot be held: {self._end} is next")
-        if not self._open or position > self._end:
+        if not self._open_count or position > self._end:
             self.skip(position)
-        ring = self._later[-1][1] if self._later else self._ring
-        ring.extend(b"\1" * count)
-        self._open += count
+        states = self._later_runs[-1][1] if self._later_runs else self._states
+        states.extend(b"\1" * count)
+        self._open_count += count
         self._end = position + count
 
     def skip(self, position: int) -> None:
         """Skip to `position`, because nothing before it needs settling. Never moves backwards."""
         gap = position - self._end
-        if not self._open:
-            self._restart(max(position, self._end))
-        elif gap >= _WIDE:
-            self._later.append((position, bytearray()))
+        if not self._open_count:
+            self._reset_to(max(position, self._end))
+        elif gap >= _WIDE_GAP:
+            self._later_runs.append((position, bytearray()))
             self._end = position
         elif gap > 0:
-            ring = self._later[-1][1] if self._later else self._ring
-            ring.extend(_GAP * gap)
+            states = self._later_runs[-1][1] if self._later_runs else self._states
+            states.extend(_GAP * gap)
             self._end = position
 
     def resolve(self, position: int) -> bool:
         """Resolve `position`. Return False if it was not open, because it was settled before or never held."""
         base = self._base
-        ring = self._ring
-        if self._later:
-            base, ring = self._run(position)
+        states = self._states
+        if self._later_runs:
+            base, states = self._run_containing(position)
         index = position - base
-        if index < 0 or index >= len(ring) or ring[index] != 1:
+        if index < 0 or index >= len(states) or states[index] != 1:
             return False
-        ring[index] = 0
-        self._open -= 1
+        states[index] = 0
+        self._open_count -= 1
         return True
 
     def open_below(self, position: int) -> int:
         """Return the number of open positions below `position`. Reads every byte, so use it rarely."""
-        count = self._ring.count(1, 0, max(0, position - self._base))
-        return count + sum(ring.count(1, 0, max(0, position - base)) for base, ring in self._later)
+        count = self._states.count(1, 0, max(0, position - self._base))
+        return count + sum(states.count(1, 0, max(0, position - base)) for base, states in self._later_runs)
 
     def pattern(self, most: int) -> str:
         """Return one digit per position from `position` to `end`, up to a limit: 1 if it is open, otherwise 0."""
         start = self.position
-        found = self._ring[:most]
-        for base, ring in self._later:
+        digits = self._states[:most]
+        for base, states in self._later_runs:
             if base - start >= most:
-                found += _GAP * (most - len(found))
+                digits += _GAP * (most - len(digits))
                 break
-            found += _GAP * (base - start - len(found)) + ring[: most - (base - start)]
-        return found.translate(_DIGITS).decode()
+            digits += _GAP * (base - start - len(digits)) + states[: most - (base - start)]
+        return digits.translate(_BYTES_TO_DIGITS).decode()
 
     def resolve_all(self, positions: list[int]) -> Sequence[int]:
         """Resolve all these positions, much faster than one by one. Return those that were not open."""
-        ring = self._ring
+        states = self._states
         count = len(positions)
-        if not count or self._later:
+        if not count or self._later_runs:
             return [position for position in positions if not self.resolve(position)]
         first = positions[0]
         index = positions[0] - self._base
         if (
             index >= 0
             and positions[-1] - first == count - 1
-            and ring.count(1, index, index + count) == count
+            and states.count(1, index, index + count) == count
             and positions == list(range(first, first + count))
         ):  # consecutive ones, as from workers that never wait
-            ring[index : index + count] = bytes(count)
-            self._open -= count
+            states[index : index + count] = bytes(count)
+            self._open_count -= count
             return ()
         base = self._base
-        size = len(ring)
-        wrong: list[int] = []
+        size = len(states)
+        not_open: list[int] = []
         for position in positions:
             index = position - base
-            if 0 <= index < size and ring[index] == 1:
-                ring[index] = 0
+            if 0 <= index < size and states[index] == 1:
+                states[index] = 0
             else:
-                wrong.append(position)
-        self._open -= count - len(wrong)
-        return wrong
+                not_open.append(position)
+        self._open_count -= count - len(not_open)
+        return not_open
 
     @property
     def position(self) -> int:
         """The lowest open position, or `end`. It may be committed, and never moves backwards."""
-        if not self._open:
-            self._restart(self._end)
+        if not self._open_count:
+            self._reset_to(self._end)
             return self._end
-        while (first := self._ring.find(1)) < 0:
-            self._base, self._ring = self._later.pop(0)
+        while (first := self._states.find(1)) < 0:
+            self._base, self._states = self._later_runs.pop(0)
         if first:
-            del self._ring[:first]
+            del self._states[:first]
             self._base += first
         return self._base
 
     def behind(self, position: int) -> bool:
         """Return whether a position behind `position` is resolved."""
-        for base, ring in (*reversed(self._later), (self._base, self._ring)):
-            if (last := ring.rfind(0)) >= 0:
+        for base, states in (*reversed(self._later_runs), (self._base, self._states)):
+            if (last := states.rfind(0)) >= 0:
                 return position < base + last
         return False
 
-    def _restart(self, position: int) -> None:
+    def _reset_to(self, position: int) -> None:
         self._base = position
         self._end = position
-        self._ring.clear()
-        self._later.clear()
+        self._states.clear()
+        self._later_runs.clear()
 
-    def _run(self, position: int) -> tuple[int, bytearray]:
-        """Return the run that contains `position`."""
-        for run in reversed(self._later):
+    def _run_containing(self, position: int) -> tuple[int, bytearray]:
+        """Return the first position and the states of the run that contains `position`."""
+        for run in reversed(self._later_runs):
             if position >= run[0]:
                 return run
-        return self._base, self._ring
+        return self._base, self._states

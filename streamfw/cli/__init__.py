@@ -28,11 +28,11 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from streamfw.util.program import program as program_name
+from streamfw.util.program import program_name as program_name
 
 __all__ = ["main"]
 
-_COMPLETION: Final = "_STREAMFW_COMPLETE"
+_COMPLETION_VARIABLE: Final = "_STREAMFW_COMPLETE"
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -43,8 +43,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors in ("strict", "surrogateescape"):
         sys.stdout.reconfigure(errors="backslashreplace")  # a pipe on Windows cannot take every character
-    typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
-    words = typed.split()[1:] if _COMPLETION in os.environ else arguments
+    line_to_complete = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
+    words = line_to_complete.split()[1:] if _COMPLETION_VARIABLE in os.environ else arguments
     try:
         import rich  # noqa: F401 - typer would miss it only later, with a traceback
 

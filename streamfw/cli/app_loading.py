@@ -18,41 +18,44 @@ from typing import Final
 import typer
 
 from streamfw.app import App
-from streamfw.config.reading import CONFIG
+from streamfw.config.reading import CONFIG_VARIABLE
 from streamfw.errors import StreamError
 from streamfw.errors.task_methods import explain_task_method
-from streamfw.util.django_setup import VARIABLE, has_tasks, set_up_django, task_aliases
+from streamfw.util.django_setup import SETTINGS_VARIABLE, has_tasks, set_up_django, task_aliases
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import declarations
 
 from .output import CommandError
 
-TASKS: Final = "streamfw.integrations.django.tasks:app"
+DJANGO_TASKS_APP: Final = "streamfw.integrations.django.tasks:app"
 
 
-def tasks_app() -> str | None:
-    """Return the name of the app for commands without one: that of Django's tasks, if the project has our backend."""
-    if os.environ.get(VARIABLE):
-        _import_from_here()
+def django_tasks_app() -> str | None:
+    """Return the name of the app that runs Django's tasks, or None unless the project has our backend.
+
+    It is the default for a command that is given no app.
+    """
+    if os.environ.get(SETTINGS_VARIABLE):
+        _add_cwd_to_sys_path()
         with suppress(Exception):  # the command may have nothing to do with that project
-            return TASKS if task_aliases() else None
-    return TASKS if has_tasks() else None
+            return DJANGO_TASKS_APP if task_aliases() else None
+    return DJANGO_TASKS_APP if has_tasks() else None
 
 
-def app_or_tasks(target: str | None, option: str = "") -> str:
-    """Return `target`, or else `tasks_app`. Without both, the command line is wrong.
+def app_name_or_default(target: str | None, option: str = "") -> str:
+    """Return `target`, or else `django_tasks_app`. Raises `typer.BadParameter` if there is neither.
 
     `option` is the option that names the app, if the command does not take the app as an argument.
     """
     if target is None:
-        _set_up()  # shows an error in Django's settings
-    if (found := target or tasks_app()) is None:
+        _prepare_imports()  # shows an error in Django's settings
+    if (app_name := target or django_tasks_app()) is None:
         example = f"{option} shop:app".strip()
         raise typer.BadParameter(
             f"name the app, as in {example}. Only a Django project with our backend in TASKS can leave it out",
             param_hint=option or "MODULE:APP",
         )
-    return found
+    return app_name
 
 
 def load_app(target: str, config: Path | None = None) -> App:
@@ -64,37 +67,39 @@ def load_app(target: str, config: Path | None = None) -> App:
     """
     if config is not None:
         # Also in the environment, for modules that read it themselves, and for child processes.
-        os.environ[CONFIG] = str(config)
+        os.environ[CONFIG_VARIABLE] = str(config)
     module_name, colon, attribute = target.partition(":")
-    _no_path(target, module_name)
-    _set_up()
-    module = _import(module_name)
+    _check_module_name(target, module_name)
+    _prepare_imports()
+    module = _import_module(module_name)
     if not colon or not attribute:
-        raise CommandError(f"{target!r} names a module; name the app in it, too{_example(module_name, module)}")
-    app = _attribute(module_name, module, attribute)
+        raise CommandError(f"{target!r} names a module; name the app in it, too{_app_examples(module_name, module)}")
+    app = _resolve_app(module_name, module, attribute)
     if config is not None:
         # The command line overrides App(config=..), just as --broker overrides App(brokers=..).
         app.configure(config)
     return app
 
 
-def _import_from_here() -> None:
+def _add_cwd_to_sys_path() -> None:
     here = os.getcwd()
     if here not in sys.path:
         sys.path.insert(0, here)
 
 
-def _set_up() -> None:
-    _import_from_here()
+def _prepare_imports() -> None:
+    """Make the working directory importable, and set up Django if its settings are named."""
+    _add_cwd_to_sys_path()
     try:
         set_up_django()
     except StreamError:
         raise
     except Exception as error:
-        raise CommandError(_failed(os.environ[VARIABLE], error)) from error
+        raise CommandError(_describe_import_error(os.environ[SETTINGS_VARIABLE], error)) from error
 
 
-def _no_path(target: str, module_name: str) -> None:
+def _check_module_name(target: str, module_name: str) -> None:
+    """Raise `CommandError` if `module_name` is a file's path, or no valid name of a module."""
     if module_name.endswith(".py") or "/" in module_name or os.sep in module_name:
         parts = Path(module_name).with_suffix("").parts
         dotted = ".".join(part for part in parts if part not in (".", "..", "/", os.sep))
@@ -103,7 +108,7 @@ def _no_path(target: str, module_name: str) -> None:
         raise CommandError(f"{target!r} is not of the form module:app")
 
 
-def _import(name: str) -> ModuleType:
+def _import_module(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except StreamError:
@@ -112,81 +117,90 @@ def _import(name: str) -> ModuleType:
         missing = error.name or ""
         if name == missing or name.startswith(f"{missing}."):
             raise CommandError(
-                f"there is no module {missing!r} in {os.getcwd()} or where Python looks{_near_module(missing)}"
+                f"there is no module {missing!r} in {os.getcwd()} or where Python looks{_similar_module_hint(missing)}"
             ) from None
-        raise CommandError(_failed(name, error)) from error
+        raise CommandError(_describe_import_error(name, error)) from error
     except (Exception, SystemExit) as error:
-        raise CommandError(_failed(name, error)) from error
+        raise CommandError(_describe_import_error(name, error)) from error
 
 
-def _near_module(missing: str) -> str:
-    """Return a similar module name: one beside it, or one in a directory below."""
+def _similar_module_hint(missing: str) -> str:
+    """Return the end of an error that suggests a module beside the `missing` one or in a subdirectory, or ""."""
     parent, _, _ = missing.rpartition(".")
-    where = list(getattr(sys.modules.get(parent), "__path__", ())) if parent else [os.getcwd()]
+    search_path = list(getattr(sys.modules.get(parent), "__path__", ())) if parent else [os.getcwd()]
     prefix = f"{parent}." if parent else ""
-    close = difflib.get_close_matches(missing, [prefix + found.name for found in pkgutil.iter_modules(where)], n=1)
-    if close:
-        return f"; did you mean {close[0]!r}?"
-    return "" if parent else _below(missing)
+    matches = difflib.get_close_matches(
+        missing, [prefix + module.name for module in pkgutil.iter_modules(search_path)], n=1
+    )
+    if matches:
+        return f"; did you mean {matches[0]!r}?"
+    return "" if parent else _subdirectory_hint(missing)
 
 
-def _below(missing: str) -> str:
-    for found in sorted({path.parent for path in (*Path().glob(f"*/{missing}.py"), *Path().glob(f"*/{missing}/"))}):
-        if (found / "__init__.py").exists():
-            return f"; did you mean '{found}.{missing}'?"
-        if (found / f"{missing}.py").exists() or (found / missing / "__init__.py").exists():
-            return f"; it is in {found}{os.sep}: run the command there, or set PYTHONPATH={found}"
+def _subdirectory_hint(missing: str) -> str:
+    """Return the end of an error that names the subdirectory in which the `missing` module lies, or ""."""
+    for directory in sorted({path.parent for path in (*Path().glob(f"*/{missing}.py"), *Path().glob(f"*/{missing}/"))}):
+        if (directory / "__init__.py").exists():
+            return f"; did you mean '{directory}.{missing}'?"
+        if (directory / f"{missing}.py").exists() or (directory / missing / "__init__.py").exists():
+            return f"; it is in {directory}{os.sep}: run the command there, or set PYTHONPATH={directory}"
     return ""
 
 
-def _failed(name: str, error: BaseException) -> str:
+def _describe_import_error(name: str, error: BaseException) -> str:
     """Describe an error by file and line, without source text, which may contain a password."""
     explain_task_method(error)
     frames = traceback.extract_tb(error.__traceback__)
-    own = [
+    user_frames = [
         frame for frame in frames if not frame.filename.startswith("<frozen importlib") and frame.filename != __file__
     ]
-    own = [frame for frame in own if frame.filename != importlib.__file__]
-    places = "".join(f"\n  {frame.filename}:{frame.lineno}, in {frame.name}" for frame in own)
+    user_frames = [frame for frame in user_frames if frame.filename != importlib.__file__]
+    locations = "".join(f"\n  {frame.filename}:{frame.lineno}, in {frame.name}" for frame in user_frames)
     if isinstance(error, SyntaxError):
-        places += f"\n  {error.filename}:{error.lineno}"
+        locations += f"\n  {error.filename}:{error.lineno}"
         error = type(error)(error.msg)
-    return f"importing {name!r} failed: {type(error).__name__}: {error}{places}"
+    return f"importing {name!r} failed: {type(error).__name__}: {error}{locations}"
 
 
-def _apps(module: ModuleType) -> list[str]:
+def _app_names(module: ModuleType) -> list[str]:
     return [name for name, value in vars(module).items() if isinstance(value, App)]
 
 
-def _example(module_name: str, module: ModuleType) -> str:
-    apps = _apps(module)
+def _app_examples(module_name: str, module: ModuleType) -> str:
+    """Return the end of an error that lists the apps of a module as ``module:app``."""
+    apps = _app_names(module)
     return f": {' or '.join(f'{module_name}:{app}' for app in apps)}" if apps else "; there is no App in it"
 
 
-def _attribute(module_name: str, module: ModuleType, attribute: str) -> App:
+def _resolve_app(module_name: str, module: ModuleType, attribute: str) -> App:
+    """Return the app at the dotted `attribute` of `module`. If that is a factory function, call it."""
     value: object = module
     for part in attribute.split("."):
         try:
             value = getattr(value, part)
         except AttributeError:
             raise CommandError(
-                f"{module_name!r} has no {attribute!r}; {_what_there_is(attribute, _apps(module))}"
+                f"{module_name!r} has no {attribute!r}; {_describe_apps(attribute, _app_names(module))}"
             ) from None
     if inspect.isfunction(value) and not declarations(value):  # not a handler
-        value = _made(f"{module_name}:{attribute}", value)
+        value = _call_factory(f"{module_name}:{attribute}", value)
     if not isinstance(value, App):
-        kind = type(value).__name__
+        type_name = type(value).__name__
         raise CommandError(
-            f"{module_name}:{attribute} is {'an' if kind[0].lower() in 'aeiou' else 'a'} {kind}, not an App; "
-            f"{_what_there_is(attribute, _apps(module))}"
+            f"{module_name}:{attribute} is {'an' if type_name[0].lower() in 'aeiou' else 'a'} {type_name}, not an App; "
+            f"{_describe_apps(attribute, _app_names(module))}"
         )
     return value
 
 
-def _made(target: str, factory: Callable[[], object]) -> object:
+def _call_factory(target: str, factory: Callable[[], object]) -> object:
     """Call a function that creates the app."""
-    named = [p for p in signature_of(factory).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    required = [p.name for p in named if p.default is p.empty]
+    parameters = [
+        parameter
+        for parameter in signature_of(factory).parameters.values()
+        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
+    required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     if required:
         raise CommandError(f"{target} needs arguments ({', '.join(required)}), so it cannot create the app")
     try:
@@ -194,11 +208,11 @@ def _made(target: str, factory: Callable[[], object]) -> object:
     except StreamError:
         raise
     except (Exception, SystemExit) as error:
-        raise CommandError(_failed(target, error).replace("importing", "calling", 1)) from error
+        raise CommandError(_describe_import_error(target, error).replace("importing", "calling", 1)) from error
 
 
-def _what_there_is(attribute: str, apps: Sequence[str]) -> str:
+def _describe_apps(attribute: str, apps: Sequence[str]) -> str:
     if not apps:
         return "there is no App in it"
-    close = difflib.get_close_matches(attribute, apps, n=1) if len(apps) > 1 else []
-    return f"Apps in it: {', '.join(apps)}{f'; did you mean {close[0]!r}?' if close else ''}"
+    matches = difflib.get_close_matches(attribute, apps, n=1) if len(apps) > 1 else []
+    return f"Apps in it: {', '.join(apps)}{f'; did you mean {matches[0]!r}?' if matches else ''}"

@@ -13,14 +13,14 @@ import typer
 import yaml
 
 from streamfw.asyncapi import DocumentError, breaking_changes, document_of
-from streamfw.asyncapi.schemas import msgspec_problem
+from streamfw.asyncapi.schemas import msgspec_version_problem
 from streamfw.util.printable import one_line
 
-from .app_loading import app_or_tasks, load_app
+from .app_loading import app_name_or_default, load_app
 from .output import AsJson, CommandError, counted, reporting, say, say_json
 from .run import AppName
 
-LARGEST: Final = 16 * 1024 * 1024  # bytes
+MAX_DOCUMENT_BYTES: Final = 16 * 1024 * 1024
 
 
 class _Dumper(yaml.SafeDumper):
@@ -46,23 +46,24 @@ def asyncapi(
 
     With --check, compare the app with an earlier document instead. Breaking changes give exit code 1.
     """
-    if problem := msgspec_problem():
+    if problem := msgspec_version_problem():
         raise CommandError(problem)
     with redirect_stdout(sys.stderr):  # a module may print when it is imported
-        app = app_or_tasks(app)
+        app = app_name_or_default(app)
         document = document_of(load_app(app), api_version)
     if check is not None:
-        _check(app, check, document)
+        _check_compatibility(app, check, document)
     elif as_json:
         say_json(document)
     else:
-        utf8 = "utf" in (sys.stdout.encoding or "").lower()
-        print(yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=utf8, width=120), end="")
+        supports_unicode = "utf" in (sys.stdout.encoding or "").lower()
+        print(yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=supports_unicode, width=120), end="")
 
 
-def _check(app: str, path: Path, document: object) -> None:
+def _check_compatibility(app: str, path: Path, document: object) -> None:
+    """Print the breaking changes from the document at `path` to `document`. Exit with code 1 if there are any."""
     try:
-        changes = breaking_changes(_read(path), document)
+        changes = breaking_changes(_read_document(path), document)
     except DocumentError as error:
         advice = f"Name a file that `streamfw asyncapi {app} > asyncapi.yaml` wrote for an earlier version of the app."
         raise CommandError(f"{path} cannot be checked: {error}\n{advice}") from None
@@ -75,20 +76,22 @@ def _check(app: str, path: Path, document: object) -> None:
     raise typer.Exit(1)
 
 
-def _read(path: Path) -> object:
+def _read_document(path: Path) -> object:
     """Return the value in a file of JSON or YAML. Errors do not quote it, because it may be a file with passwords."""
     try:
         with path.open("rb") as file:
-            data = file.read(LARGEST + 1)
-        if len(data) > LARGEST:
-            raise DocumentError(f"it is larger than {LARGEST:,} bytes, the limit of a document")
+            data = file.read(MAX_DOCUMENT_BYTES + 1)
+        if len(data) > MAX_DOCUMENT_BYTES:
+            raise DocumentError(f"it is larger than {MAX_DOCUMENT_BYTES:,} bytes, the limit of a document")
         if not data.strip():
             raise DocumentError("it is empty")
         with suppress(ValueError):
             return json.loads(data)  # PyYAML misreads some JSON: tabs, surrogate pairs, 1e3
         value = yaml.safe_load(data)
-        if _count(value, {}) > LARGEST // 8:
-            raise DocumentError(f"with its aliases it has more than {LARGEST // 8:,} values, the limit of a document")
+        if _count_values(value, {}) > MAX_DOCUMENT_BYTES // 8:
+            raise DocumentError(
+                f"with its aliases it has more than {MAX_DOCUMENT_BYTES // 8:,} values, the limit of a document"
+            )
         return value
     except OSError as error:
         raise DocumentError(error.strerror or "it cannot be read") from None
@@ -101,11 +104,13 @@ def _read(path: Path) -> object:
         raise DocumentError(f"it is neither YAML nor JSON: {error}") from None
 
 
-def _count(value: object, known: dict[int, int]) -> int:
+def _count_values(value: object, counts_by_id: dict[int, int]) -> int:
     """Return the number of values in `value`, with each use of an alias. A few lines of YAML can stand for billions."""
     if not isinstance(value, dict | list):
         return 1
-    if id(value) not in known:
-        known[id(value)] = LARGEST  # if it contains itself
-        known[id(value)] = 1 + sum(_count(one, known) for one in (value.values() if isinstance(value, dict) else value))
-    return known[id(value)]
+    if id(value) not in counts_by_id:
+        counts_by_id[id(value)] = MAX_DOCUMENT_BYTES  # if it contains itself
+        counts_by_id[id(value)] = 1 + sum(
+            _count_values(child, counts_by_id) for child in (value.values() if isinstance(value, dict) else value)
+        )
+    return counts_by_id[id(value)]

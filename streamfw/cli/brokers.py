@@ -1,4 +1,8 @@
-"""Chooses the broker of a command: ``--broker``, the broker of ``--app``, or the configured ``default``."""
+"""Chooses the broker of a command: ``--broker``, the broker of ``--app``, or the configured ``default``.
+
+In all functions, `url` is the value of ``--broker`` and `app` that of ``--app``. A `Place` is a broker together with
+the subscriptions that the app has on it.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ from typing import Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from streamfw.app import App
-from streamfw.app.places import note_store
+from streamfw.app.places import set_store
 from streamfw.app.sandbox import current_sandbox
-from streamfw.app.table_search import tables_in_store
-from streamfw.app.templates import finder_at
+from streamfw.app.table_search import find_tables_in_store
+from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
@@ -24,7 +28,7 @@ from streamfw.errors import Unsupported
 from streamfw.observe.depths import Place, missing_data, require_data
 from streamfw.outbox.outbox import queue_of
 
-from .app_loading import TASKS, load_app, tasks_app
+from .app_loading import DJANGO_TASKS_APP, django_tasks_app, load_app
 from .output import CommandError, warn, warn_of_placeholders
 
 __all__ = [
@@ -62,39 +66,45 @@ def broker_of_command(url: str | None) -> Broker:
             )
         warn_of_placeholders(configured, "brokers", "default")
         url = str(configured["url"])
-    if (sandbox := current_sandbox()) is not None and (stand_in := sandbox.stand_ins(App(broker=url)).get("default")):
-        return stand_in
+    if (sandbox := current_sandbox()) is not None and (
+        test_broker := sandbox.fake_brokers(App(broker=url)).get("default")
+    ):
+        return test_broker
     return make_broker("brokers.default", url, options_for(url, configured))
 
 
 def app_of_settings(url: str | None) -> App:
     """Return the app of a command without ``--app``: that of Django's tasks, or one without handlers."""
-    app = load_app(TASKS) if url is None and tasks_app() else App()
-    # They may name the handlers of another app.
+    app = load_app(DJANGO_TASKS_APP) if url is None and django_tasks_app() else App()
+    # These settings may name the handlers of another app.
     app.settings.subscribers = {}
     app.settings.only = None
     return app
 
 
 def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
-    """Build `app`, or `app_of_settings`. `url` replaces its default broker. `whole`: with
-    the subscribers that the configuration leaves to other processes."""
-    loaded = app_of_settings(url) if app is None else load_app(app)
+    """Build `app`, or `app_of_settings`. `url` replaces its default broker.
+
+    `whole`: include the subscribers that the configuration leaves to other processes.
+    """
+    loaded_app = app_of_settings(url) if app is None else load_app(app)
     if whole:
-        settings = loaded.settings
+        settings = loaded_app.settings
         settings.only = None
-        settings.subscribers = {name: replace(one, enabled=True) for name, one in settings.subscribers.items()}
-        loaded._changed()
+        settings.subscribers = {
+            name: replace(subscriber, enabled=True) for name, subscriber in settings.subscribers.items()
+        }
+        loaded_app._invalidate_build()
     if url is not None:
-        loaded.use(url)
-    built = loaded.build()
+        loaded_app.use(url)
+    built = loaded_app.build()
     if built.tables.in_doubt and not any(map(missing_data, built.brokers.values())):
-        return loaded._with_tables_in_store(asyncio.run(tables_in_store(built)))
+        return loaded_app._with_tables_in_store(asyncio.run(find_tables_in_store(built)))
     return built
 
 
-def built_with_store(url: str | None, app: str | None, whole: bool = False) -> Built | None:
-    """Return the app, or one without handlers if a store is configured. None: a command has only a broker."""
+def build_if_app_or_store(url: str | None, app: str | None, whole: bool = False) -> Built | None:
+    """Build `app`, or an app without handlers if a store is configured. Return None if there is only a broker."""
     if app is None and read()[0].store is None:
         return None
     return built_of(url, app, whole)
@@ -102,14 +112,14 @@ def built_with_store(url: str | None, app: str | None, whole: bool = False) -> B
 
 def subscriptions_of(built: Built, broker: str) -> list[Subscription]:
     """Return an app's subscriptions to one of its brokers, also those that run in other processes."""
-    running = [one.subscription for one in built.subscribers if one.broker == broker]
-    return running + [one.subscription for one in built.left_out if one.broker == broker]
+    running = [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == broker]
+    return running + [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]
 
 
 def places_of(url: str | None, app: str | None) -> list[Place]:
     """Return the broker at `url`, all brokers of `app`, or else the configured default broker and store. If both
     arguments are given, `url` replaces the default broker of `app`."""
-    has_app = app is not None or (url is None and tasks_app() is not None)
+    has_app = app is not None or (url is None and django_tasks_app() is not None)
     if not has_app and (url is not None or read()[0].store is None):
         return [Place(broker_of_command(url))]
     built = built_of(url, app)
@@ -117,16 +127,16 @@ def places_of(url: str | None, app: str | None) -> list[Place]:
     places = [
         Place(
             broker,
-            [one.subscription for one in built.subscribers if one.broker == name],
+            [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == name],
             name,
             outboxes=outboxes if name == built.store else (),
-            left_out=[one.subscription for one in built.left_out if one.broker == name],
-            of_templates=finder_at(built, name),
+            left_out=[subscriber.subscription for subscriber in built.left_out if subscriber.broker == name],
+            of_templates=subscription_finder_at(built, name),
         )
         for name, broker in built.brokers.items()
         if has_app or name in ("default", built.store)
     ]
-    note_store(places, built)
+    set_store(places, built)
     return places
 
 
@@ -135,51 +145,78 @@ def places_to_change(url: str | None, app: str | None) -> list[Place]:
     places = places_of(url, app)
     if url is None:
         return places
-    named = _default(places)
-    alike = [one for place in places if type(place.broker) is type(named.broker) for one in place.subscriptions]
-    return [Place(named.broker, named.subscriptions or alike, left_out=named.left_out, of_templates=named.of_templates)]
+    default = _default_place(places)
+    of_same_broker_type = [
+        subscription
+        for place in places
+        if type(place.broker) is type(default.broker)
+        for subscription in place.subscriptions
+    ]
+    return [
+        Place(
+            default.broker,
+            default.subscriptions or of_same_broker_type,
+            left_out=default.left_out,
+            of_templates=default.of_templates,
+        )
+    ]
 
 
 def place_of(name: str, url: str | None, app: str | None) -> Place:
-    """Return the broker that `name` belongs to: the one at `url`, one that a subscriber of `app` reads it from, in
-    any process, one at which `app` publishes to it, or the default."""
+    """Return the broker that the queue or topic `name` belongs to.
+
+    That is the first of: the broker at `url`, one that a subscriber of `app` reads it from in any process, the store
+    for an outbox or a schedule, one at which `app` publishes to it, and the default.
+    """
     places = places_to_change(url, app)
     for place in places:
-        place.subscriptions = [*place.subscriptions, *(one for one in place.left_out if _reads(one, name))]
+        place.subscriptions = [
+            *place.subscriptions,
+            *(subscription for subscription in place.left_out if _uses_name(subscription, name)),
+        ]
         place.adopt([name])
     stores = [place for place in places if place.outboxes and name.startswith((queue_of(""), "schedule."))]
-    found = _reading(name, places) or stores
-    if not found and len(places) > 1:
-        targets = _publishing(name, built_of(url, app))
-        found = [] if "default" in targets else [place for place in places if place.broker_name in targets]
-    return _one_of(found or [_default(places)])
+    candidates = _places_reading(name, places) or stores
+    if not candidates and len(places) > 1:
+        targets = _brokers_published_to(name, built_of(url, app))
+        candidates = [] if "default" in targets else [place for place in places if place.broker_name in targets]
+    return _choose_first(candidates or [_default_place(places)])
 
 
-def _reads(subscription: Subscription, name: str | None) -> bool:
+def _uses_name(subscription: Subscription, name: str | None) -> bool:
+    """Return whether a subscription reads `name`, or sends its dead letters there."""
     return bool(name) and name in (subscription.name, subscription.dead_letter)
 
 
-def _reading(name: str | None, places: Sequence[Place]) -> list[Place]:
-    return [place for place in places if any(_reads(one, name) for one in (*place.subscriptions, *place.left_out))]
+def _places_reading(name: str | None, places: Sequence[Place]) -> list[Place]:
+    return [
+        place
+        for place in places
+        if any(_uses_name(subscription, name) for subscription in (*place.subscriptions, *place.left_out))
+    ]
 
 
-def _publishing(name: str, built: Built) -> set[str]:
+def _brokers_published_to(name: str, built: Built) -> set[str]:
     """Return the brokers at which an app declares that it publishes to `name`."""
-    targets = [built.place_of(one) for one in built.publishers]
-    targets += [one.place_of(to) for one in built.subscribers if (to := one.declaration.publishes) is not None]
+    targets = [built.place_of(publisher) for publisher in built.publishers]
+    targets += [
+        subscriber.destination_of(publisher)
+        for subscriber in built.subscribers
+        if (publisher := subscriber.declaration.publishes) is not None
+    ]
     targets += [(broker, moved) for moved, broker in built.tables.moved.items()]
     return {broker for broker, target in targets if target == name}
 
 
-def _default(places: Sequence[Place]) -> Place:
+def _default_place(places: Sequence[Place]) -> Place:
     return next((place for place in places if place.broker_name == "default"), places[0])
 
 
-def _one_of(places: Sequence[Place]) -> Place:
-    """Return the first one, and say so if there was a choice."""
+def _choose_first(places: Sequence[Place]) -> Place:
+    """Return the first place. If there are others, name them on stderr."""
     first, *others = places
     if others:
-        names = ", ".join(repr(one.broker_name) for one in others)
+        names = ", ".join(repr(place.broker_name) for place in others)
         print(f"This is broker {first.broker_name!r}. For {names}, give --broker URL.", file=sys.stderr)
     return first
 
@@ -198,9 +235,9 @@ def on_broker(broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
 async def require_queue(connection: Connection, name: str, subscriptions: Sequence[Subscription] = ()) -> None:
     """Raise `CommandError` if there is no queue with this name. Dead letters may not have one yet."""
     origin = name.removesuffix(".dead")
-    known = [*subscriptions, Subscription(origin, dead_letter=name)]
+    known_subscriptions = [*subscriptions, Subscription(origin, dead_letter=name)]
     try:
-        names = {one.name for one in await Administration.of(connection).queues(known)}
+        names = {queue.name for queue in await Administration.of(connection).queues(known_subscriptions)}
     except Unsupported:
         return
     if name not in names and (origin == name or origin not in names):
@@ -215,20 +252,24 @@ class BrokerKind(Generic[B, C]):
         self._example = example
 
     def places(self, url: str | None, app: str | None) -> list[tuple[B, Place]]:
-        """Return the brokers of this kind that ``--broker`` and ``--app`` name. Raises `CommandError` for none."""
+        """Return the brokers of this type that ``--broker`` and ``--app`` name. Raises `CommandError` for none."""
         places = places_to_change(url, app)
-        if found := [(place.broker, place) for place in places if isinstance(place.broker, self._broker)]:
-            return found
-        kind = self._broker.__name__.removesuffix("Broker")
-        raise CommandError(f"{places[0].broker.describe()} is not {kind}: name one with --broker {self._example}")
+        if matching := [(place.broker, place) for place in places if isinstance(place.broker, self._broker)]:
+            return matching
+        broker_type = self._broker.__name__.removesuffix("Broker")
+        raise CommandError(
+            f"{places[0].broker.describe()} is not {broker_type}: name one with --broker {self._example}"
+        )
 
     def broker(self, url: str | None, app: str | None, name: str | None = None) -> B:
-        """Return the one from which `name` is read, or the first. Warn if the app reads `name` from another kind of
-        broker, as after a move."""
+        """Return the broker of this type from which `name` is read, or else the first one.
+
+        Warn if the app reads `name` from another type of broker, as after a move.
+        """
         places = [place for _, place in self.places(url, app)]
-        if name and not _reading(name, places) and (others := _reading(name, places_to_change(url, app))):
+        if name and not _places_reading(name, places) and (others := _places_reading(name, places_to_change(url, app))):
             warn(f"the app reads {name!r} from {others[0].broker.describe()}, so this does not concern its subscribers")
-        return cast(B, _one_of(_reading(name, places) or places).broker)
+        return cast(B, _choose_first(_places_reading(name, places) or places).broker)
 
     def on(self, broker: B, do: Callable[[C], Awaitable[T]]) -> T:
         """Connect, and return what `do` returns."""

@@ -1,4 +1,8 @@
-"""The features that a program asks for only when it runs, so that the build cannot check them."""
+"""Finds the broker features that a program requests only when it runs, so that the build cannot check them.
+
+An example is ``publish(.., delay=)``. ``streamfw check --broker`` uses this to show which calls the other broker would
+refuse, or treat differently. A feature is identified by the text that the command prints for it.
+"""
 
 from __future__ import annotations
 
@@ -13,85 +17,105 @@ from streamfw.broker import Broker
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.contracts.unique import UniqueMessages
 
-REFUSED = "no"
-_UNIQUE = "publish_unique, cancel, reschedule"
+REFUSED = "no"  # the provider of a feature that neither the broker nor a store has
+_UNIQUE_MESSAGES = "publish_unique, cancel, reschedule"
 # Uses whose meaning depends on the broker.
 UNIQUE_AT_ONCE = "publish_unique without a delay"
 UNIQUE_LATER = "publish_unique with a delay or a window"
-CHANGE = "cancel and reschedule"
-OWN_ID = "message_id="
+CANCEL_AND_RESCHEDULE = "cancel and reschedule"
+OWN_MESSAGE_ID = "message_id="
 
 
-def providers(broker: Broker, has_store: bool) -> dict[str, str]:
+def feature_providers(broker: Broker, has_store: bool) -> dict[str, str]:
     """Return who provides each feature: ``broker``, ``store``, or `REFUSED`. `has_store`: another broker is the app's
     store."""
-    can = broker.capabilities
-    storable = {
-        "delay=": can.delay is not None,
-        _UNIQUE: broker.offers(UniqueMessages),
+    capabilities = broker.capabilities
+    store_can_supply = {
+        "delay=": capabilities.delay is not None,
+        _UNIQUE_MESSAGES: broker.offers(UniqueMessages),
         "using=": broker.offers(CallerTransactions),
     }
-    own = {"priority=": can.priorities, "request": can.replies, "seek": can.seek, "TOMBSTONE": can.tombstones}
-    found = {name: "broker" if has else REFUSED for name, has in (storable | own).items()}
-    return found | dict.fromkeys(storable if has_store else (), "store")
+    broker_only = {
+        "priority=": capabilities.priorities,
+        "request": capabilities.replies,
+        "seek": capabilities.seek,
+        "TOMBSTONE": capabilities.tombstones,
+    }
+    by_feature = {
+        name: "broker" if is_supported else REFUSED for name, is_supported in (store_can_supply | broker_only).items()
+    }
+    return by_feature | dict.fromkeys(store_can_supply if has_store else (), "store")
 
 
-def _features(call: ast.Call, name: str) -> Iterator[str]:
-    keywords = {one.arg for one in call.keywords if not (isinstance(one.value, ast.Constant) and not one.value.value)}
+def _features_of_call(call: ast.Call, function_name: str) -> Iterator[str]:
+    """Yield the features that a call uses. A call with ``broker=`` has none, because it names its own broker."""
+    keywords = {
+        keyword.arg
+        for keyword in call.keywords
+        if not (isinstance(keyword.value, ast.Constant) and not keyword.value.value)
+    }
     if "broker" in keywords:
         return
-    if name.startswith("publish"):
+    if function_name.startswith("publish"):
         yield from (f"{option}=" for option in ("delay", "priority", "using") if option in keywords)
         if any(ast.unparse(argument).endswith("TOMBSTONE") for argument in call.args):
             yield "TOMBSTONE"
         if "message_id" in keywords:
-            yield OWN_ID
-    if name == "publish_unique":
-        yield _UNIQUE
+            yield OWN_MESSAGE_ID
+    if function_name == "publish_unique":
+        yield _UNIQUE_MESSAGES
         yield UNIQUE_LATER if keywords & {"delay", "window"} else UNIQUE_AT_ONCE
-    if name in ("cancel", "reschedule") and keywords & {"message_id", "unique_key"}:
-        yield _UNIQUE
-        yield CHANGE
-    if name in ("request", "seek") and ast.unparse(call.func).removesuffix(f".{name}").endswith("app"):
-        yield name
+    if function_name in ("cancel", "reschedule") and keywords & {"message_id", "unique_key"}:
+        yield _UNIQUE_MESSAGES
+        yield CANCEL_AND_RESCHEDULE
+    if function_name in ("request", "seek") and ast.unparse(call.func).removesuffix(f".{function_name}").endswith(
+        "app"
+    ):
+        yield function_name
 
 
-class Uses:
-    """Searches the source of an app for such calls. It goes by names, so it can miss some, or mistake others for them.
+class FeatureUses:
+    """Searches the source of an app for calls that use such features. It goes by names, so it can miss some, or mistake
+    others for them.
 
-    It reads the loaded modules of the working directory and of the packages of `modules`. `places`: where each feature
-    is used.
+    It reads the loaded modules of the working directory and of the packages of `modules`. `locations`: the
+    ``file:line`` of each use, by feature.
     """
 
     def __init__(self, modules: Iterable[str]) -> None:
-        self.places = defaultdict[str, list[str]](list)
-        self._own = defaultdict[str, dict[str, str]](dict)  # by the name of a function, like `_called`
-        self._called = defaultdict[str, set[str]](set)
+        self.locations = defaultdict[str, list[str]](list)
+        # Function name -> feature -> the location of its first use.
+        self._direct_uses = defaultdict[str, dict[str, str]](dict)
+        self._callees = defaultdict[str, set[str]](set)  # function name -> the names of the functions that it calls
         packages = {name.partition(".")[0] for name in modules}
         for name, module in sys.modules.copy().items():
             path = Path(getattr(module, "__dict__", {}).get("__file__") or "")
-            local = path.is_relative_to(Path.cwd()) and "site-packages" not in path.parts
-            if path.suffix == ".py" and not name.startswith("streamfw") and (local or name.split(".")[0] in packages):
+            is_local = path.is_relative_to(Path.cwd()) and "site-packages" not in path.parts
+            if (
+                path.suffix == ".py"
+                and not name.startswith("streamfw")
+                and (is_local or name.split(".")[0] in packages)
+            ):
                 with suppress(OSError, SyntaxError):
-                    self._search(ast.parse(path.read_bytes()), path.name)
+                    self._scan_module(ast.parse(path.read_bytes()), path.name)
 
-    def _search(self, tree: ast.AST, file: str) -> None:
+    def _scan_module(self, tree: ast.AST, file: str) -> None:
         functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-        inside = {node: function.name for function in functions for node in ast.walk(function)}
+        enclosing_function = {node: function.name for function in functions for node in ast.walk(function)}
         for call in ast.walk(tree):
             if isinstance(call, ast.Call):
                 name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
-                function = inside.get(call, "")
-                self._called[function].add(name)
-                for feature in _features(call, name):
-                    self.places[feature].append(f"{file}:{call.lineno}")
-                    self._own[function].setdefault(feature, self.places[feature][-1])
+                function = enclosing_function.get(call, "")
+                self._callees[function].add(name)
+                for feature in _features_of_call(call, name):
+                    self.locations[feature].append(f"{file}:{call.lineno}")
+                    self._direct_uses[function].setdefault(feature, self.locations[feature][-1])
 
-    def of(self, function: str) -> dict[str, str]:
-        """Return the features that a function uses, also through those that it calls, each with one place."""
+    def used_by(self, function: str) -> dict[str, str]:
+        """Return the features that a function uses, also through those that it calls, each with one location."""
         reached = [function]
-        found = dict[str, str]()
+        uses = dict[str, str]()
         for name in reached:
-            found = self._own[name] | found
-            reached += sorted(self._called[name] - {"", *reached})
-        return found
+            uses = self._direct_uses[name] | uses
+            reached += sorted(self._callees[name] - {"", *reached})
+        return uses

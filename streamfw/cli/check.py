@@ -19,8 +19,8 @@ from streamfw.errors import StreamError, redact
 from streamfw.observe.promises import unknown_guarantees
 from streamfw.vocabulary.cases import OTHERWISE, is_outcome
 
-from .app_loading import app_or_tasks, load_app
-from .guarantees import by_handlers, guarantees_of, notable_guarantees
+from .app_loading import app_name_or_default, load_app
+from .guarantees import group_by_handlers, guarantees_of, notable_guarantees
 from .moving import show_moves
 from .output import (
     BrokerUrl,
@@ -48,61 +48,71 @@ def check(
 
     With --broker, build it on that broker. Shows what would differ, and which subscribers could not move.
     """
-    app = app_or_tasks(app)
-    loaded = load_app(app)
-    here = _build(loaded)
-    built = here
+    app = app_name_or_default(app)
+    loaded_app = load_app(app)
+    as_configured = _build_or_errors(loaded_app)
+    built = as_configured
     if broker is not None:
-        loaded.use(broker)
-        built = _build(loaded)
-        if isinstance(here, Built):
-            show_moves(here, built, redact(broker), _broker_at(loaded, broker), loaded.settings.store)
+        loaded_app.use(broker)
+        built = _build_or_errors(loaded_app)
+        if isinstance(as_configured, Built):
+            show_moves(as_configured, built, redact(broker), _broker_at(loaded_app, broker), loaded_app.settings.store)
     if not isinstance(built, Built):
         show_errors(built, "the app cannot be built:")
         raise typer.Exit(1)
-    skipped = [text for one in built.components if isinstance(one, _Loader) for text in one.load_project()]
+    load_warnings = [
+        text
+        for component in built.components
+        if isinstance(component, _ProjectLoader)
+        for text in component.load_project()
+    ]
     show_subscribers(app, built)
-    for one in built.declared():
-        _show_cases(one)
+    for subscriber in built.declared():
+        _show_cases(subscriber)
     if all_:
         _show_all_guarantees(built)
-    elif broker is None or not isinstance(here, Built):  # otherwise the changes have been shown
+    elif broker is None or not isinstance(as_configured, Built):  # otherwise the changes have been shown
         _show_notable_guarantees(built)
-    for text in _unknown(built):
+    for text in _unknown_guarantee_warnings(built):
         say(text, "yellow")
     _show_limits(built)
-    _show_unread(built)
+    _show_unread_names(built)
     # An app without subscribers may only publish, from a program that has its own configuration.
-    for _, text in loaded.likely_mistakes(whole_process=bool(built.declared())):
+    for _, text in loaded_app.likely_mistakes(whole_process=bool(built.declared())):
         if built.declared() or text not in built.warnings:
             say(f"\nwarning: {text}", "yellow")
-    for text in skipped:
+    for text in load_warnings:
         say(f"\nwarning: {text}", "yellow")
-    _show_locations(built)
+    _show_location_warnings(built)
 
 
 @runtime_checkable
-class _Loader(Protocol):
+class _ProjectLoader(Protocol):
     """A component that imports further modules when the app starts. It returns warnings, or raises `ConfigError`."""
 
     def load_project(self) -> list[str]: ...
 
 
 @runtime_checkable
-class _InFile(Protocol):
+class _FileBroker(Protocol):
     """A broker whose data is in a local file."""
 
     def location_warnings(self) -> list[str]: ...
 
 
-def _show_locations(built: Built) -> None:
+def _show_location_warnings(built: Built) -> None:
     """Show the warnings about a local file that its broker would log when it connects."""
-    found = [text for one in built.brokers.values() if isinstance(one, _InFile) for text in one.location_warnings()]
-    for text in dict.fromkeys(found):
+    warnings = [
+        text
+        for broker in built.brokers.values()
+        if isinstance(broker, _FileBroker)
+        for text in broker.location_warnings()
+    ]
+    for text in dict.fromkeys(warnings):
         say(f"\nwarning: {text}", "yellow")
 
 
-def _build(app: App) -> Built | list[Exception]:
+def _build_or_errors(app: App) -> Built | list[Exception]:
     try:
         return app.build()
     except ExceptionGroup as group:
@@ -120,20 +130,21 @@ def _broker_at(app: App, url: str) -> Broker | None:
 # -- subscribers
 
 
-def _show_cases(one: BuiltSubscriber) -> None:
-    if (switch := one.declaration.switch) is None:
+def _show_cases(subscriber: BuiltSubscriber) -> None:
+    """Show which handler takes each case, if the subscriber chooses between several."""
+    if (switch := subscriber.declaration.switch) is None:
         return
     say(f"Cases of {switch.name}, by {switch.chosen_by}", "bold")
-    shown = table("case", "handler", "publishes")
-    for case, (d, _) in zip(switch.cases, one.handlers, strict=True):
-        target = "" if d.publishes is None else one.place_of(d.publishes)[1]
-        shown.add_row(cell(case.name), d.handler_name, cell(target))
+    cases_table = table("case", "handler", "publishes")
+    for case, (declaration, _) in zip(switch.cases, subscriber.handlers, strict=True):
+        target = "" if declaration.publishes is None else subscriber.destination_of(declaration.publishes)[1]
+        cases_table.add_row(cell(case.name), declaration.handler_name, cell(target))
     if is_outcome(outcome := switch.otherwise):
-        shown.add_row(OTHERWISE, cell(outcome.__name__ if isinstance(outcome, type) else repr(outcome)), "")
-    console().print(shown)
+        cases_table.add_row(OTHERWISE, cell(outcome.__name__ if isinstance(outcome, type) else repr(outcome)), "")
+    console().print(cases_table)
 
 
-def _broker(name: str, broker: Broker) -> str:
+def _describe_broker(name: str, broker: Broker) -> str:
     return broker.describe() if name == "default" else f"{name}: {broker.describe()}"
 
 
@@ -141,64 +152,68 @@ def _broker(name: str, broker: Broker) -> str:
 
 
 def _show_all_guarantees(built: Built) -> None:
+    # (broker name, guarantees) -> the subscribers that have exactly these.
     groups: dict[tuple[str, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
-    for one in built.declared():
-        rows = guarantees_of(one, built.brokers[one.broker], built.store)
-        groups.setdefault((one.broker, tuple(rows.items())), []).append(one)
+    for subscriber in built.declared():
+        rows = guarantees_of(subscriber, built.brokers[subscriber.broker], built.store)
+        groups.setdefault((subscriber.broker, tuple(rows.items())), []).append(subscriber)
     for (name, lines), subscribers in groups.items():
-        _show_rows(built, name, [handler_of(one) for one in subscribers], lines)
+        _show_guarantees(built, name, [handler_of(subscriber) for subscriber in subscribers], lines)
 
 
 def _show_notable_guarantees(built: Built) -> None:
     """Show each guarantee that is special once, with the handlers that have it."""
     for name, broker in built.brokers.items():
         rows = [
-            (handler_of(one), notable_guarantees(one, broker, built.store).items())
-            for one in built.declared()
-            if one.broker == name and not one.internal
+            (handler_of(subscriber), notable_guarantees(subscriber, broker, built.store).items())
+            for subscriber in built.declared()
+            if subscriber.broker == name and not subscriber.internal
         ]
-        for handlers, lines in by_handlers(rows).items():
-            _show_rows(built, name, handlers, lines)
-    if built.declared() and not _unknown(built):
+        for handlers, lines in group_by_handlers(rows).items():
+            _show_guarantees(built, name, handlers, lines)
+    if built.declared() and not _unknown_guarantee_warnings(built):
         say("The other guarantees hold as usual: --all shows them.")
 
 
-def _unknown(built: Built) -> list[str]:
+def _unknown_guarantee_warnings(built: Built) -> list[str]:
     """Return the sentences about brokers whose guarantees are unknown. Stores and targets of publishes count too."""
-    found: list[str] = []
+    warnings: list[str] = []
     for name, broker in built.brokers.items():
-        found += unknown_guarantees(broker, [one.subscription for one in built.declared() if one.broker == name])
-    return list(dict.fromkeys(found))
+        warnings += unknown_guarantees(
+            broker, [subscriber.subscription for subscriber in built.declared() if subscriber.broker == name]
+        )
+    return list(dict.fromkeys(warnings))
 
 
-def _show_rows(built: Built, name: str, handlers: Iterable[str], lines: Iterable[tuple[str, str]]) -> None:
+def _show_guarantees(built: Built, broker_name: str, handlers: Iterable[str], lines: Iterable[tuple[str, str]]) -> None:
     names = ", ".join(dict.fromkeys(handlers))  # a relay reads two queues
-    say(f"Guarantees on {_broker(name, built.brokers[name])} for {names}", "bold")
-    shown = table("", "")
-    shown.show_header = False
-    for what, words in lines:
-        shown.add_row(what, cell(words))
-    console().print(shown)
+    say(f"Guarantees on {_describe_broker(broker_name, built.brokers[broker_name])} for {names}", "bold")
+    guarantees_table = table("", "")
+    guarantees_table.show_header = False
+    for aspect, guarantee in lines:
+        guarantees_table.add_row(aspect, cell(guarantee))
+    console().print(guarantees_table)
 
 
 def _show_limits(built: Built) -> None:
+    """Show the number of connections, the limits of subscribers, and the subscribers without dead letters."""
     for name, broker in built.brokers.items():
         count = broker.connections(subscriptions_at(name, built.declared()))
         if count is not None:
-            say(f"\nEach process opens up to {count} connections to {_broker(name, broker)}.")
-    for one in built.declared():
-        for limit in limits_of(one.declaration.limit):
-            say(f"{handler_of(one)}: {limit}.")
-        if one.subscription.dead_letter is None and not is_broadcast(one.subscription.name):
-            say(f"{handler_of(one)}: dead_letter=None, so what fails for good is discarded.", "yellow")
+            say(f"\nEach process opens up to {count} connections to {_describe_broker(name, broker)}.")
+    for subscriber in built.declared():
+        for limit in limits_of(subscriber.declaration.limit):
+            say(f"{handler_of(subscriber)}: {limit}.")
+        if subscriber.subscription.dead_letter is None and not is_broadcast(subscriber.subscription.name):
+            say(f"{handler_of(subscriber)}: dead_letter=None, so what fails for good is discarded.", "yellow")
 
 
-def _show_unread(built: Built) -> None:
-    """Tell which names the app publishes to and does not read. Another service may, or the name is misspelt."""
-    read = {(one.broker, one.subscription.name) for one in built.declared()}
-    read |= {(one.broker, one.subscription.dead_letter or "") for one in built.declared()}
+def _show_unread_names(built: Built) -> None:
+    """Show the names that the app publishes to and does not read. Another service may, or the name is misspelt."""
+    subscribed = {(subscriber.broker, subscriber.subscription.name) for subscriber in built.declared()}
+    subscribed |= {(subscriber.broker, subscriber.subscription.dead_letter or "") for subscriber in built.declared()}
     published = set(map(built.place_of, built.publishers))
-    for broker, name in sorted(published - read):
+    for broker, name in sorted(published - subscribed):
         if is_broadcast(name):  # a build does not know the calls of `App.listen`
             continue
         if subscriptions_for(built, broker, name):
@@ -206,5 +221,5 @@ def _show_unread(built: Built) -> None:
         if (routes := built.publish_paths[broker].routes) and (routed := routes.table_of(name)):
             say(f"What it publishes to {name} goes into table {routed.table}.")
             continue
-        there = [known for at, known in read if at == broker]
-        say(f"No subscriber of this app reads {name}, to which it publishes.{meant(name, there)}", "yellow")
+        names_at_broker = [read_name for read_broker, read_name in subscribed if read_broker == broker]
+        say(f"No subscriber of this app reads {name}, to which it publishes.{meant(name, names_at_broker)}", "yellow")

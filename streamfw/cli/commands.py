@@ -14,9 +14,9 @@ from streamfw import __version__
 
 from .typer_help import Program
 
-_GROUP: Final = "streamfw.commands"
-_ANYTHING: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
-_OWN: Final = {
+_ENTRY_POINT_GROUP: Final = "streamfw.commands"
+_ACCEPT_ANY_ARGUMENTS: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
+_CORE_COMMANDS: Final = {
     "run": "run:run",
     "check": "check:check",
     "create-groups": "create_groups:create_groups",
@@ -62,11 +62,11 @@ SUMMARIES: Final = {
 }
 """What ``streamfw --help`` says about the commands that come with streamfw, so that it need not import them."""
 
-_ELSEWHERE: Final = {
+_FOREIGN_COMMANDS: Final = {
     "worker": "`streamfw run MODULE:APP` runs the handlers",
     "beat": "`streamfw run MODULE:APP` runs the schedules too",
 }
-"""The remedies for commands of other frameworks."""
+"""What to run in place of a command of another framework."""
 
 
 def make_program(only: str | None = None) -> typer.Typer:
@@ -74,57 +74,69 @@ def make_program(only: str | None = None) -> typer.Typer:
 
     If no command has the name `only`, the program can merely list its commands, or say that the name is wrong.
     """
-    points = {name: EntryPoint(name, f"{__package__}.{target}", _GROUP) for name, target in _OWN.items()}
-    if only not in points:
-        points |= {point.name: point for point in entry_points(group=_GROUP) if point.name not in _OWN}
+    commands = {
+        name: EntryPoint(name, f"{__package__}.{target}", _ENTRY_POINT_GROUP) for name, target in _CORE_COMMANDS.items()
+    }
+    if only not in commands:
+        commands |= {
+            entry_point.name: entry_point
+            for entry_point in entry_points(group=_ENTRY_POINT_GROUP)
+            if entry_point.name not in _CORE_COMMANDS
+        }
     program = Program(name="streamfw", no_args_is_help=True)
     program.callback()(_common)
-    if only in points:
-        _add(program, points[only])
+    if only in commands:
+        _add_command(program, commands[only])
         return program
-    if only in _ELSEWHERE:
-        _add_remedy(program, only)
-    for name, point in points.items():
+    if only in _FOREIGN_COMMANDS:
+        _add_foreign_command(program, only)
+    for name, entry_point in commands.items():
         if only is not None and name in SUMMARIES:
-            program.command(name, help=SUMMARIES[name])(_only_listed)
+            program.command(name, help=SUMMARIES[name])(_listing_placeholder)
         else:
-            _add(program, point)
+            _add_command(program, entry_point)
     return program
 
 
-def _only_listed() -> None:
+def _listing_placeholder() -> None:
+    """Stand in for a command that is listed in the help, but not imported."""
     raise AssertionError("a command that is named on the command line is imported")
 
 
-def _add(program: Program, point: EntryPoint) -> None:
+def _add_command(program: Program, entry_point: EntryPoint) -> None:
+    """Import a command and add it. If that fails, add a command that reports the error when it is run."""
     try:
-        command: object = point.load()
+        command: object = entry_point.load()
         if isinstance(command, typer.Typer):
-            program.add_typer(command, name=point.name)
+            program.add_typer(command, name=entry_point.name)
         elif callable(command):
-            program.command(point.name)(command)
+            program.command(entry_point.name)(command)
         else:
             raise TypeError("a function or a typer.Typer is needed")
     except ImportError as error:
         from streamfw.config.brokers import missing_package
 
-        _add_broken(program, point.name, f"this needs {missing_package(error)}")
+        _add_broken_command(program, entry_point.name, f"this needs {missing_package(error)}")
     except Exception as error:  # one package must not break the other commands
-        _add_broken(program, point.name, f"{point.value}: {error!r}")
+        _add_broken_command(program, entry_point.name, f"{entry_point.value}: {error!r}")
 
 
-def _add_remedy(program: Program, name: str) -> None:
-    @program.command(name, hidden=True, add_help_option=False, context_settings=_ANYTHING)
+def _add_foreign_command(program: Program, name: str) -> None:
+    """Add a hidden command that fails with the advice of `_FOREIGN_COMMANDS`."""
+
+    @program.command(name, hidden=True, add_help_option=False, context_settings=_ACCEPT_ANY_ARGUMENTS)
     def remedy(context: typer.Context) -> None:
-        context.find_root().fail(f"No such command {name!r}: {_ELSEWHERE[name]}.")
+        context.find_root().fail(f"No such command {name!r}: {_FOREIGN_COMMANDS[name]}.")
 
 
-def _add_broken(program: Program, name: str, why: str) -> None:
-    @program.command(name, help="Not available: run it to see why.", add_help_option=False, context_settings=_ANYTHING)
+def _add_broken_command(program: Program, name: str, reason: str) -> None:
+    @program.command(
+        name, help="Not available: run it to see why.", add_help_option=False, context_settings=_ACCEPT_ANY_ARGUMENTS
+    )
     def broken() -> None:
         from .output import show_errors
 
-        show_errors([ImportError(why)])
+        show_errors([ImportError(reason)])
         raise typer.Exit(1)
 
 

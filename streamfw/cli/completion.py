@@ -13,11 +13,11 @@ from collections.abc import Generator, Iterator, MutableMapping
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
-_VARIABLE = "_STREAMFW_COMPLETE"
-_MOST = 300  # largest number of modules to read per directory
-_LARGEST = 1_000_000  # largest module to read, in bytes
+_COMPLETION_VARIABLE = "_STREAMFW_COMPLETE"
+_MAX_MODULES_PER_DIRECTORY = 300
+_MAX_MODULE_BYTES = 1_000_000  # larger modules are not read
 # Search the text first, because parsing takes a thousand times as long.
-_MENTIONED = re.compile(rb"\bApp\(")
+_APP_CALL = re.compile(rb"\bApp\(")
 
 
 def complete_app(incomplete: str) -> list[str]:
@@ -25,13 +25,16 @@ def complete_app(incomplete: str) -> list[str]:
     parts = incomplete.partition(":")[0].split(".")
     if not all(part.isidentifier() for part in parts[:-1]):
         return []
-    found = list(_targets(Path(*parts[:-1]), "".join(f"{part}." for part in parts[:-1]), parts[-1]))
-    return sorted(target for target in found if target.startswith(incomplete))
+    candidates = list(_candidates_in(Path(*parts[:-1]), "".join(f"{part}." for part in parts[:-1]), parts[-1]))
+    return sorted(target for target in candidates if target.startswith(incomplete))
 
 
-def _targets(directory: Path, prefix: str, begin: str) -> Iterator[str]:
+def _candidates_in(directory: Path, package_prefix: str, name_start: str) -> Iterator[str]:
+    """Yield ``module:app`` for each app, and ``package.`` for each package, among the entries that start as typed."""
     try:
-        entries = sorted(path for path in directory.iterdir() if path.name.startswith(begin))[:_MOST]
+        entries = sorted(path for path in directory.iterdir() if path.name.startswith(name_start))[
+            :_MAX_MODULES_PER_DIRECTORY
+        ]
     except OSError:
         return
     for path in entries:
@@ -40,30 +43,30 @@ def _targets(directory: Path, prefix: str, begin: str) -> Iterator[str]:
             continue
         module = path if path.suffix == ".py" else path / "__init__.py"
         if name != "__init__":
-            yield from (f"{prefix}{name}:{app}" for app in _apps(module))
+            yield from (f"{package_prefix}{name}:{app}" for app in _app_names(module))
         if path.is_dir() and any(path.glob("*.py")):
-            yield f"{prefix}{name}."
+            yield f"{package_prefix}{name}."
 
 
-def _apps(module: Path) -> list[str]:
+def _app_names(module: Path) -> list[str]:
     """Return the top-level names of a module that are assigned an ``App(..)``."""
     try:
-        if module.stat().st_size > _LARGEST:
+        if module.stat().st_size > _MAX_MODULE_BYTES:
             return []
         source = module.read_bytes()
-        return [] if _MENTIONED.search(source) is None else list(_assigned(ast.parse(source)))
+        return [] if _APP_CALL.search(source) is None else list(_assigned_app_names(ast.parse(source)))
     except (OSError, SyntaxError, ValueError):
         return []
 
 
-def _assigned(tree: ast.Module) -> Iterator[str]:
+def _assigned_app_names(tree: ast.Module) -> Iterator[str]:
     for node in tree.body:
-        if isinstance(node, ast.Assign | ast.AnnAssign) and _makes_an_app(node.value):
+        if isinstance(node, ast.Assign | ast.AnnAssign) and _is_app_call(node.value):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             yield from (target.id for target in targets if isinstance(target, ast.Name))
 
 
-def _makes_an_app(value: ast.expr | None) -> bool:
+def _is_app_call(value: ast.expr | None) -> bool:
     if not isinstance(value, ast.Call):
         return False
     called = value.func
@@ -76,23 +79,23 @@ def _makes_an_app(value: ast.expr | None) -> bool:
 def completing(environ: MutableMapping[str, str]) -> Generator[None, None, None]:
     """Handle colons during a completion. bash treats a colon as a word of its own. For ``shop:ap`` it passes ``shop``,
     ``:`` and ``ap``, and replaces only the last part with the result."""
-    begun = join_colons(environ)
-    if not begun:
+    typed_prefix = join_colons(environ)
+    if not typed_prefix:
         yield
         return
-    said = io.StringIO()
+    completions = io.StringIO()
     try:
-        with redirect_stdout(said):
+        with redirect_stdout(completions):
             yield
     finally:
-        for line in said.getvalue().splitlines():
-            print(line.removeprefix(begun))
+        for line in completions.getvalue().splitlines():
+            print(line.removeprefix(typed_prefix))
 
 
 def join_colons(environ: MutableMapping[str, str]) -> str:
     """If bash requests completions, join the words that it split at colons. Return the part of the last word up to its
     last colon."""
-    if environ.get(_VARIABLE) != "complete_bash":
+    if environ.get(_COMPLETION_VARIABLE) != "complete_bash":
         return ""
     words = environ.get("COMP_WORDS", "").split("\n")
     try:
@@ -107,5 +110,5 @@ def join_colons(environ: MutableMapping[str, str]) -> str:
             joined.append(word)
     environ["COMP_WORDS"] = "\n".join(joined)
     environ["COMP_CWORD"] = str(len(joined) - 1)
-    before, colon, _ = joined[-1].rpartition(":")
-    return before + colon
+    head, colon, _ = joined[-1].rpartition(":")
+    return head + colon

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from .app_loading import app_or_tasks, load_app
+from .app_loading import app_name_or_default, load_app
 from .brokers import not_memory
 from .output import BrokerUrl, reporting, say
 from .run import AppName
@@ -17,19 +17,21 @@ def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
     Handles no message, and runs no lifespan, schedule or relay. Groups that exist stay as they are, so it can be
     repeated, also while workers run.
     """
-    app = app_or_tasks(app)
-    loaded = load_app(app)
+    app = app_name_or_default(app)
+    loaded_app = load_app(app)
     if broker is not None:
-        loaded.use(broker)
-    built = loaded.build()
-    if "default" in {one.broker for one in built.subscribers} | {one.broker for one in built.left_out}:
+        loaded_app.use(broker)
+    built = loaded_app.build()
+    if "default" in {subscriber.broker for subscriber in built.subscribers} | {
+        subscriber.broker for subscriber in built.left_out
+    }:
         not_memory(built.brokers["default"], "groups cannot be created on")
-    groups = asyncio.run(loaded.create_groups())
-    for one in groups:
-        what = f"Group {one.group!r} of {one.name!r} on {built.brokers[one.broker].describe()}"
-        if one.left_out is None:
-            say(f"{what} is ready.")
+    groups = asyncio.run(loaded_app.create_groups())
+    for group in groups:
+        description = f"Group {group.group!r} of {group.name!r} on {built.brokers[group.broker].describe()}"
+        if group.left_out is None:
+            say(f"{description} is ready.")
         else:
-            say(f"{what} was left out: {one.left_out}.", "yellow")
+            say(f"{description} was left out: {group.left_out}.", "yellow")
     if not groups:
         say(f"{app} has no subscribers, so it has no groups.")

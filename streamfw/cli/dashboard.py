@@ -13,10 +13,10 @@ from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
 from streamfw.observe.http.hosts import is_loopback
-from streamfw.observe.http.server import address_of, listening_at
+from streamfw.observe.http.server import listen_on, parse_address
 from streamfw.observe.logs import configure_logging
 
-from .app_loading import load_app, tasks_app
+from .app_loading import django_tasks_app, load_app
 from .brokers import app_of_settings, broker_of_command, not_memory
 from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn_of_placeholders
 
@@ -55,20 +55,26 @@ def dashboard(
     except ImportError as error:
         raise CommandError(f"this needs {error.name}; install it with: pip install 'streamfw[dashboard]'") from error
 
-    target = _target(broker, app)
-    settings = target.settings if isinstance(target, App) else read()[0]
+    app_or_broker = _app_or_broker(broker, app)
+    settings = app_or_broker.settings if isinstance(app_or_broker, App) else read()[0]
     warn_of_placeholders(settings.http_token, "http_token")
     processes = process or ([settings.http] if settings.http else [])
-    brokers = list(target.build().brokers.values()) if isinstance(target, App) else [target]
-    if not processes and all(one.process_local for one in brokers):
+    brokers = list(app_or_broker.build().brokers.values()) if isinstance(app_or_broker, App) else [app_or_broker]
+    if not processes and all(candidate.process_local for candidate in brokers):
         not_memory(brokers[0], "nothing waits on")
     try:
-        host, port = address_of(listen)
+        host, port = parse_address(listen)
         remote = remote or not is_loopback(host)
-        web = Dashboard(
-            target, token=settings.http_token, remote=remote, processes=processes, late=late, record=True, path=path
+        asgi_app = Dashboard(
+            app_or_broker,
+            token=settings.http_token,
+            remote=remote,
+            processes=processes,
+            late=late,
+            record=True,
+            path=path,
         )
-        socket = listening_at(host, port)
+        socket = listen_on(host, port)
     except ConfigError as error:
         raise CommandError(str(error).replace("http: ", "--listen ", 1)) from error
     configure_logging(settings.log == "json", settings.log_level.upper())
@@ -77,15 +83,16 @@ def dashboard(
         if not settings.http_token:
             say("It is read-only. To requeue, purge and pause, set STREAMFW_HTTP_TOKEN.")
         config = uvicorn.Config(
-            web, log_config=None, log_level=logging.WARNING, ws="none", loop="asyncio", timeout_graceful_shutdown=5
+            asgi_app, log_config=None, log_level=logging.WARNING, ws="none", loop="asyncio", timeout_graceful_shutdown=5
         )
         uvicorn.Server(config).run([socket])
 
 
-def _target(url: str | None, app: str | None) -> App | Broker:
+def _app_or_broker(url: str | None, app: str | None) -> App | Broker:
+    """Return the app to show: that of ``--app``, or of Django's tasks. Without one, return only a broker."""
     if app is None:
-        return app_of_settings(url) if url is None and tasks_app() else broker_of_command(url)
-    loaded = load_app(app)
+        return app_of_settings(url) if url is None and django_tasks_app() else broker_of_command(url)
+    loaded_app = load_app(app)
     if url is not None:
-        loaded.use(url)
-    return loaded
+        loaded_app.use(url)
+    return loaded_app

@@ -9,7 +9,7 @@ import typer
 
 from streamfw.observe.depths import require_data
 
-from .app_loading import app_or_tasks, load_app
+from .app_loading import app_name_or_default, load_app
 from .brokers import not_memory
 from .completion import complete_app
 from .output import BrokerUrl, CommandError, reporting
@@ -28,14 +28,14 @@ def fire(
 
     Exits with 1 if the run is skipped because of overlap="skip".
     """
-    loaded = load_app(app_or_tasks(app, "--app"))
+    loaded_app = load_app(app_name_or_default(app, "--app"))
     if broker is not None:
-        loaded.use(broker)
+        loaded_app.use(broker)
     try:
-        store = loaded.broker(loaded.build().schedule(schedule).broker)
+        store = loaded_app.broker(loaded_app.build().schedule(schedule).broker)
     except ValueError as error:
         raise CommandError(str(error)) from None
     require_data(not_memory(store, "nobody would get the firing from"))
-    if (message_id := asyncio.run(loaded.fire(schedule))) is None:
+    if (message_id := asyncio.run(loaded_app.fire(schedule))) is None:
         raise CommandError(f"{schedule!r} was not fired: it has overlap='skip', and an earlier firing is unfinished")
     print(message_id)

@@ -19,13 +19,13 @@ from streamfw.discarding.surroundings import is_outbox
 from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.features.shared.options import Shared
-from streamfw.jobs.lookup import store_of
+from streamfw.jobs.lookup import job_store_name
 from streamfw.util.printable import one_line
 
-from .advice import completed, proposed
-from .brokers import Place, built_with_store, missing_data, not_memory, on_broker, place_of, places_to_change
+from .advice import complete_commands, suggest_command
+from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, places_to_change
 from .output import AppOption, BrokerUrl, CommandError, age, confirm, counted, reporting, say, warn
-from .peek import group_at
+from .peek import resolve_subscription
 
 
 @reporting
@@ -56,39 +56,41 @@ def forget(
     place = place_of(name, broker, app)
     not_memory(place.broker, f"{name!r} is empty on")
 
-    async def look(connection: Connection) -> tuple[str, int | None]:
-        found = await group_at(connection, place, name, group)
-        if not found.group and name.endswith(".dead"):
+    async def inspect_group(connection: Connection) -> tuple[str, int | None]:
+        """Return the group to forget and the number of its messages, if the broker knows it. Refuse a group in use."""
+        subscription = await resolve_subscription(connection, place, name, group)
+        if not subscription.group and name.endswith(".dead"):
             raise CommandError(
-                f"dead letters wait at {name!r}: discard them with {proposed('dlq', 'purge', name, '--all')}"
+                f"dead letters wait at {name!r}: discard them with {suggest_command('dlq', 'purge', name, '--all')}"
             )
         routes = routes_of(place.broker)
-        if routes and (reader := routes.reader_of(name)) is not None and reader.group == found.group:
+        if routes and (reader := routes.reader_of(name)) is not None and reader.group == subscription.group:
             raise CommandError(
                 f"{name!r} is the service's own table {reader.table.table!r}, which has no group to forget: empty it "
-                f"with {proposed('purge', name)}"
+                f"with {suggest_command('purge', name)}"
             )
         try:
-            depths = await Administration.of(connection).queues([found])
+            depths = await Administration.of(connection).queues([subscription])
         except Unsupported:
-            return found.group, None
-        (depth,) = [one for one in depths if (one.name, one.group) == (name, found.group)]
+            return subscription.group, None
+        (depth,) = [queue for queue in depths if (queue.name, queue.group) == (name, subscription.group)]
         if depth.consumers or depth.in_work:
             raise CommandError(
-                f"group {found.group!r} still reads {name!r}; stop its processes first. To empty its queue and keep "
-                f"the group, run {proposed('purge', name, '--group', found.group)}"
+                f"group {subscription.group!r} still reads {name!r}; stop its processes first. To empty its queue and "
+                "keep "
+                f"the group, run {suggest_command('purge', name, '--group', subscription.group)}"
             )
-        return found.group, (depth.waiting or 0) + (depth.delayed or 0)
+        return subscription.group, (depth.waiting or 0) + (depth.delayed or 0)
 
-    whose, waiting = on_broker(place.broker, look)
+    group_name, waiting = on_broker(place.broker, inspect_group)
     _warn_of_outbox(name, waiting)
     if not yes:
-        what = "messages" if waiting is None else counted(waiting, "message")
-        who = f"group {one_line(whose)}" if whose else "no group"
-        confirm(f"Discard the {what} at {one_line(name)} that wait for {who}?")
+        messages_text = "messages" if waiting is None else counted(waiting, "message")
+        group_text = f"group {one_line(group_name)}" if group_name else "no group"
+        confirm(f"Discard the {messages_text} at {one_line(name)} that wait for {group_text}?")
 
-    gone = _Forgetting(place, broker, app).withdraw(name, whose)
-    say(f"Forgotten; {counted(gone, 'message')} discarded.")
+    discarded = _GroupRemover(place, broker, app).withdraw(name, group_name)
+    say(f"Forgotten; {counted(discarded, 'message')} discarded.")
 
 
 def _warn_of_outbox(name: str, count: int | None) -> None:
@@ -96,58 +98,69 @@ def _warn_of_outbox(name: str, count: int | None) -> None:
         say(f"{name} is an outbox: {OUTBOX_LOSS}.", "yellow")
 
 
-class _Forgetting:
+class _GroupRemover:
     """Removes groups of one broker, with what the app's store has of them: pauses, jobs and delayed messages."""
 
     def __init__(self, place: Place, url: str | None, app: str | None) -> None:
         self._place = place
-        built = built_with_store(url, app)
+        built = build_if_app_or_store(url, app)
         self._built = built
         if built is not None and url is not None:  # after a move, the new broker gets the delayed messages
             self._built = replace(built, publish_paths={})
         brokers = {place.broker_name: place.broker} if built is None else built.brokers
-        keeper = pausing.keeper_of(place.broker_name, brokers, None if built is None else built.store)
-        self._keeper = None if keeper is None or missing_data(brokers[keeper]) else brokers[keeper]
+        pause_store = pausing.pause_database_of(place.broker_name, brokers, None if built is None else built.store)
+        # The broker that stores this broker's pauses, if there is one.
+        self._pause_store = None if pause_store is None or missing_data(brokers[pause_store]) else brokers[pause_store]
 
     def _pause_of(self, subscription: Subscription) -> GroupPause:
         return pausing.pause_of(subscription, self._place.broker_name, self._place.broker)
 
-    def unpaused(self, queues: Sequence[QueueStatus]) -> list[QueueStatus]:
+    def without_paused(self, queues: Sequence[QueueStatus]) -> list[QueueStatus]:
         """Leave out the paused groups. No process reads them, but they are still needed."""
-        stored = on_broker(self._keeper, pausing.stored_pauses) if queues and self._keeper else ()
+        stored_pauses = on_broker(self._pause_store, pausing.stored_pauses) if queues and self._pause_store else ()
         return [
-            one
-            for one in queues
-            if not one.paused and not any(map(self._pause_of(Subscription(one.name, one.group)).is_like, stored))
+            queue
+            for queue in queues
+            if not queue.paused
+            and not any(map(self._pause_of(Subscription(queue.name, queue.group)).is_like, stored_pauses))
         ]
 
     def withdraw(self, name: str, group: str) -> int:
         """Remove a group, and return the number of its messages."""
         subscriptions = self._place.subscriptions
-        declared = (one for one in subscriptions if (one.name, one.group) == (name, group))
+        declared = (
+            subscription for subscription in subscriptions if (subscription.name, subscription.group) == (name, group)
+        )
         subscription = next(declared, Subscription(name, group))
 
-        async def withdraw(connection: Connection) -> int:
-            if any(isinstance(one.source, Shared) for one in subscriptions):  # they name the stores of their groups
+        async def purge_and_withdraw(connection: Connection) -> int:
+            if any(isinstance(other.source, Shared) for other in subscriptions):  # they name the stores of their groups
                 await Administration.of(connection).queues(subscriptions)
             return await self._purge(connection, subscription) + await Administration.of(connection).withdraw(
                 name, group
             )
 
-        gone = on_broker(self._place.broker, withdraw)
+        discarded = on_broker(self._place.broker, purge_and_withdraw)
         # With --broker, the app may have moved, and its pause with it.
-        if self._keeper is self._place.broker or (self._keeper and self._built and self._built.publish_paths):
+        if self._pause_store is self._place.broker or (self._pause_store and self._built and self._built.publish_paths):
             groups = {self._pause_of(subscription): subscription}
             try:
-                on_broker(self._keeper, partial(pausing.remove_pauses, groups=groups))
+                on_broker(self._pause_store, partial(pausing.remove_pauses, groups=groups))
             except BrokerError as error:
                 warn(f"if the group was paused, its pause stays: {error}")
-        return gone
+        return discarded
 
     async def _purge(self, connection: Connection, subscription: Subscription) -> int:
-        """Purge a group first, because only a purge ends jobs and reaches the store."""
+        """Purge a group before it is withdrawn, and return the number of its discarded messages.
+
+        Only a purge cancels jobs and reaches the store. Return 0 if a purge is not needed or not possible.
+        """
         built = self._built
-        if built is None or not subscription.group or (built.store is None and store_of(built.components) is None):
+        if (
+            built is None
+            or not subscription.group
+            or (built.store is None and job_store_name(built.components) is None)
+        ):
             return 0
         if self._place.broker_name != "default" and subscription not in self._place.subscriptions:
             return 0  # a purge would take it for a queue of the default broker
@@ -161,32 +174,32 @@ class _Forgetting:
         if removed.jobs:
             say(f"{counted(removed.jobs, 'job')} cancelled.")
         for note in removed.notes:
-            say(completed(note), "yellow")
+            say(complete_commands(note), "yellow")
         return removed.count
 
 
-def _forget_unread(url: str | None, app: str | None, group: str | None, seconds: float, yes: bool) -> None:
-    """Forget all groups that nobody has read for so long."""
+def _forget_unread(url: str | None, app: str | None, group: str | None, unread_seconds: float, yes: bool) -> None:
+    """Forget all groups that no process has read for `unread_seconds`."""
     for place in places_to_change(url, app):
         broker = not_memory(place.broker, "nothing waits on")
 
-        async def look(connection: Connection, place: Place = place) -> list[QueueStatus]:
-            found = [
-                one
-                for one in await Administration.of(connection).queues(place.subscriptions)
-                if group in (None, one.group)
+        async def find_unread(connection: Connection, place: Place = place) -> list[QueueStatus]:
+            queues = [
+                queue
+                for queue in await Administration.of(connection).queues(place.subscriptions)
+                if group in (None, queue.group)
             ]
-            idle = [one for one in found if one.group and not one.consumers]
-            return [one for one in idle if one.unread is not None and one.unread >= seconds]
+            idle = [queue for queue in queues if queue.group and not queue.consumers]
+            return [queue for queue in idle if queue.unread is not None and queue.unread >= unread_seconds]
 
-        forgetting = _Forgetting(place, url, app)
-        found = forgetting.unpaused(on_broker(broker, look))
-        for one in found:
-            count = (one.waiting or 0) + (one.delayed or 0) + (one.in_work or 0)
-            text = f"group {one_line(one.group)} of {one_line(one.name)}, unread for {age(one.unread or 0.0)}"
-            _warn_of_outbox(one.name, count)
+        remover = _GroupRemover(place, url, app)
+        unread_queues = remover.without_paused(on_broker(broker, find_unread))
+        for queue in unread_queues:
+            count = (queue.waiting or 0) + (queue.delayed or 0) + (queue.in_work or 0)
+            text = f"group {one_line(queue.group)} of {one_line(queue.name)}, unread for {age(queue.unread or 0.0)}"
+            _warn_of_outbox(queue.name, count)
             if yes or confirm(f"Discard the {count:,} messages for {text}?", abort=False):
-                gone = forgetting.withdraw(one.name, one.group)
-                say(f"Forgotten: {text}; {counted(gone, 'message')} discarded.")
-        if not found:
+                discarded = remover.withdraw(queue.name, queue.group)
+                say(f"Forgotten: {text}; {counted(discarded, 'message')} discarded.")
+        if not unread_queues:
             say(f"{broker.describe()}: every group was read since then, or is paused, or the broker does not know.")

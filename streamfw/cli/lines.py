@@ -13,8 +13,8 @@ import msgspec
 from streamfw.errors import CommandError
 from streamfw.util.daemon_thread import in_daemon_thread
 
-_CHUNK: Final = 256 * 1024
-_validate: Final = msgspec.json.Decoder(msgspec.Raw).decode
+_CHUNK_BYTES: Final = 256 * 1024
+_validate_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 class BadLine(CommandError):
@@ -26,40 +26,42 @@ class BadLine(CommandError):
 
 
 async def json_lines(
-    file: BinaryIO, first: int, longest: int, advance: Callable[[int], None]
+    file: BinaryIO, first_line: int, max_line_bytes: int, on_read: Callable[[int], None]
 ) -> AsyncIterator[list[tuple[int, bytes]]]:
-    """Yield the lines that have arrived, with their numbers, from line `first` on and without blank ones.
+    """Yield the lines as they arrive, in lists of (line number, body), from `first_line` on and without blank ones.
 
-    `longest`: bytes of a line. `advance` is called with each number of bytes read. Raises `BadLine`.
+    `on_read` is called with the number of bytes after each read. Raises `BadLine`.
     """
-    number = 0
-    rest = bytearray()
-    async for data in _as_utf8(file, advance):
+    line_number = 0
+    partial_line = bytearray()
+    async for data in _as_utf8(file, on_read):
         *lines, tail = data.split(b"\n")
         if lines:
-            lines[0] = bytes(rest) + lines[0]
-            rest = bytearray()
-        rest += tail
-        if number + len(lines) + 1 < first:
-            rest.clear()
-        found: list[tuple[int, bytes]] = []
-        for line in [*lines, bytes(rest)] if len(rest) > longest else lines:
-            number += 1
-            body = line if len(line) > longest else line.removeprefix(codecs.BOM_UTF8).strip()
-            if number < first or not body:
+            lines[0] = bytes(partial_line) + lines[0]
+            partial_line = bytearray()
+        partial_line += tail
+        if line_number + len(lines) + 1 < first_line:  # this line will be skipped, so it may have any length
+            partial_line.clear()
+        batch: list[tuple[int, bytes]] = []
+        # An overlong line is refused before its end arrives.
+        for line in [*lines, bytes(partial_line)] if len(partial_line) > max_line_bytes else lines:
+            line_number += 1
+            body = line if len(line) > max_line_bytes else line.removeprefix(codecs.BOM_UTF8).strip()
+            if line_number < first_line or not body:
                 continue
-            if why := _mistake(body, longest):
-                yield found
-                raise BadLine(number, why)
-            found.append((number, body))
-        yield found
+            if problem := _line_problem(body, max_line_bytes):
+                yield batch
+                raise BadLine(line_number, problem)
+            batch.append((line_number, body))
+        yield batch
 
 
-def _mistake(body: bytes, longest: int) -> str | None:
-    if len(body) > longest:
-        return f"is longer than {longest:,} bytes, the broker's max_body"
+def _line_problem(body: bytes, max_line_bytes: int) -> str | None:
+    """Return why a line cannot be a message, or None if it is one JSON value."""
+    if len(body) > max_line_bytes:
+        return f"is longer than {max_line_bytes:,} bytes, the broker's max_body"
     try:
-        _validate(body.decode())
+        _validate_json(body.decode())
     except UnicodeDecodeError:
         return "is not UTF-8; convert or decompress the file"
     except RecursionError:
@@ -71,25 +73,25 @@ def _mistake(body: bytes, longest: int) -> str | None:
     return None
 
 
-async def _as_utf8(file: BinaryIO, advance: Callable[[int], None]) -> AsyncIterator[bytes]:
+async def _as_utf8(file: BinaryIO, on_read: Callable[[int], None]) -> AsyncIterator[bytes]:
     """Yield the content in chunks, with "\\n" behind each line. Invalid text stays invalid."""
-    data = await _read(file)
-    if len(data) == 1:
-        data += await _read(file)
-    wide = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # from PowerShell's ">"
-    errors = "surrogatepass" if wide else "surrogateescape"
-    decoder = codecs.getincrementaldecoder("utf-16" if wide else "utf-8-sig")(errors)
-    text = io.IncrementalNewlineDecoder(decoder, translate=True)
+    data = await _read_chunk(file)
+    if len(data) == 1:  # a byte order mark has two bytes
+        data += await _read_chunk(file)
+    is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # from PowerShell's ">"
+    errors = "surrogatepass" if is_utf16 else "surrogateescape"
+    decoder = codecs.getincrementaldecoder("utf-16" if is_utf16 else "utf-8-sig")(errors)
+    text_decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
     while data:
-        yield text.decode(data).encode(errors=errors)
-        advance(len(data))
-        data = await _read(file)
+        yield text_decoder.decode(data).encode(errors=errors)
+        on_read(len(data))
+        data = await _read_chunk(file)
     yield b"\xff\n" if decoder.getstate()[0] else b"\n"  # it may end inside a character
 
 
-async def _read(file: BinaryIO) -> bytes:
+async def _read_chunk(file: BinaryIO) -> bytes:
     """Read in a thread, so that heartbeats continue while a pipe is quiet. An executor would delay Ctrl-C."""
     try:
-        return await asyncio.wrap_future(in_daemon_thread(lambda: file.read(_CHUNK)))
+        return await asyncio.wrap_future(in_daemon_thread(lambda: file.read(_CHUNK_BYTES)))
     except (OSError, ValueError) as error:
         raise CommandError(f"the input cannot be read: {error}") from None

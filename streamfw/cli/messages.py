@@ -1,4 +1,4 @@
-"""Messages on the terminal, and as JSON."""
+"""Formats messages for the terminal and as JSON, for ``streamfw peek``, ``dlq`` and ``jobs``."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import typer
 
 from streamfw.message import ERROR, ERROR_PLACE, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Message
 from streamfw.observe.messages import OF_LETTERS, body_text, error_of, fields_of, origin_of, task_of, text_of, time_of
-from streamfw.util.json_text import indented
+from streamfw.util.json_text import indent_json
 from streamfw.util.printable import one_line, printable, quoted_lines
 
 from .output import cell, console, say, table
 
-__all__ = ["TaskOption", "as_records", "error_of", "origin_of", "show_message", "shown_body", "time_of"]
+__all__ = ["TaskOption", "as_records", "error_of", "format_body", "origin_of", "show_message", "time_of"]
 
 TaskOption = Annotated[
     str | None, typer.Option("--task", metavar="NAME", help="Only the calls of this task of Django.")
@@ -25,17 +25,17 @@ TaskOption = Annotated[
 
 def as_records(messages: Sequence[Message]) -> list[dict[str, Any]]:
     """Return messages for JSON. Bodies and header values that are not text are in base64, under another name."""
-    return [_record(message) for message in messages]
+    return [_as_record(message) for message in messages]
 
 
-def _record(message: Message) -> dict[str, Any]:
+def _as_record(message: Message) -> dict[str, Any]:
     record: dict[str, Any] = {
         "id": message.message_id,
         "name": message.name,
-        "published": _iso(message),
+        "published": _iso_timestamp(message),
         "key": message.key,
-        "headers": [_header(name, value) for name, value in message.headers.pairs if name not in OF_LETTERS],
-        **_value("body", message.body),
+        "headers": [_header_record(name, value) for name, value in message.headers.pairs if name not in OF_LETTERS],
+        **_json_field("body", message.body),
     }
     if task := task_of(message):
         record["task"] = task
@@ -53,11 +53,12 @@ def _record(message: Message) -> dict[str, Any]:
     return record
 
 
-def _header(name: str, value: bytes | None) -> dict[str, Any]:
-    return {"name": name, **_value("value", value)}
+def _header_record(name: str, value: bytes | None) -> dict[str, Any]:
+    return {"name": name, **_json_field("value", value)}
 
 
-def _value(name: str, value: object) -> dict[str, Any]:
+def _json_field(name: str, value: object) -> dict[str, Any]:
+    """Return ``{name: text}``, or ``{name_base64: ..}`` for bytes that are not UTF-8."""
     if not isinstance(value, bytes):
         return {name: None if value is None else repr(value)}
     try:
@@ -66,7 +67,7 @@ def _value(name: str, value: object) -> dict[str, Any]:
         return {f"{name}_base64": base64.b64encode(value).decode()}
 
 
-def _iso(message: Message) -> str | None:
+def _iso_timestamp(message: Message) -> str | None:
     try:
         return datetime.fromtimestamp(message.timestamp, UTC).isoformat() if message.timestamp else None
     except (OverflowError, OSError, ValueError):  # no valid year, written by another program
@@ -76,23 +77,26 @@ def _iso(message: Message) -> str | None:
 def show_message(message: Message, facts: Sequence[tuple[str, str]], hidden: Sequence[str] = ()) -> None:
     """Print a message: its id, these facts, its key, its headers without the `hidden` ones, its traceback and body."""
     say(one_line(message.message_id), "bold")
-    shown = table("", "")
-    shown.show_header = False
+    output = table("", "")
+    output.show_header = False
     for name, fact in (*facts, *fields_of(message, (*hidden, TRACEBACK))):
-        shown.add_row(cell(name), cell(fact))
-    console().print(shown)
+        output.add_row(cell(name), cell(fact))
+    console().print(output)
     if traceback := text_of(message, TRACEBACK):
         print(quoted_lines(traceback), end="\n\n")
-    print(shown_body(message), end="\n\n")  # last, because scripts read it from the end
+    print(format_body(message), end="\n\n")  # last, because scripts read it from the end
 
 
-def shown_body(message: Message, after_headings: bool = False) -> str:
-    """Return JSON and a single line as they are. The lines of any other text could pass for fields or messages.
-    `after_headings`: a single line could pass for a heading."""
+def format_body(message: Message, after_headings: bool = False) -> str:
+    """Return a message's body as text for the terminal.
+
+    JSON and a single line are not quoted. Any other text is, because its lines could pass for fields or messages. With
+    `after_headings` a single line is quoted too, because it could pass for a heading.
+    """
     body: object = message.body
     if not isinstance(body, bytes):
         text = printable(repr(body))
-    elif (as_json := indented(body)) is not None:
+    elif (as_json := indent_json(body)) is not None:
         return printable(as_json)
     else:
         text = body_text(body)

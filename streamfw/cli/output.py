@@ -19,13 +19,13 @@ from rich.text import Text
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.config.placeholders import placeholder_warnings
-from streamfw.errors import CommandError, StreamError, located
-from streamfw.util.json_text import indented
+from streamfw.errors import CommandError, StreamError, text_with_location
+from streamfw.util.json_text import indent_json
 from streamfw.util.printable import one_line, printable
-from streamfw.util.program import with_program
+from streamfw.util.program import with_program_name
 from streamfw.util.quantities import age, counted, number
 
-from .advice import completed, proposing_for
+from .advice import complete_commands, suggesting_options
 from .completion import complete_app
 from .tables import FittingTable
 
@@ -73,14 +73,16 @@ AppOption: TypeAlias = Annotated[
 AsJson: TypeAlias = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 
 # Pipes and CI logs wrap long lines better than we can.
-_WIDTH_OF_A_FILE = 200
+_NON_TERMINAL_WIDTH = 200
 
 
 def console(stderr: bool = False) -> Console:
     """Return a console for the current stdout or stderr."""
     stream = sys.stderr if stderr else sys.stdout
-    known = stream.isatty() or "COLUMNS" in os.environ
-    return Console(file=stream, width=None if known else _WIDTH_OF_A_FILE, markup=False, highlight=False, emoji=False)
+    is_width_known = stream.isatty() or "COLUMNS" in os.environ
+    return Console(
+        file=stream, width=None if is_width_known else _NON_TERMINAL_WIDTH, markup=False, highlight=False, emoji=False
+    )
 
 
 def say(text: str, style: str = "") -> None:
@@ -94,7 +96,7 @@ def say(text: str, style: str = "") -> None:
 
 def warn(text: str) -> None:
     """Print a warning in one line on stderr, where it does not disturb a program that reads the result."""
-    text = with_program(text)
+    text = with_program_name(text)
     console(stderr=True).print(Text.assemble(("warning: ", "bold yellow"), one_line(text)), soft_wrap=True)
 
 
@@ -107,13 +109,22 @@ def warn_of_placeholders(settings: object, *path: str) -> None:
 def say_json(value: object) -> None:
     """Print a value as indented JSON on stdout. Characters that control a terminal become JSON's escapes."""
     encoded = msgspec.json.encode(value)
-    text = indented(encoded) or encoded.decode()
-    utf8 = "utf" in (sys.stdout.encoding or "").lower()
-    print(re.sub(r"[^\n -~]+", lambda run: run[0] if utf8 and run[0].isprintable() else json.dumps(run[0])[1:-1], text))
+    text = indent_json(encoded) or encoded.decode()
+    supports_unicode = "utf" in (sys.stdout.encoding or "").lower()
+    print(
+        re.sub(
+            r"[^\n -~]+",
+            lambda match: match[0] if supports_unicode and match[0].isprintable() else json.dumps(match[0])[1:-1],
+            text,
+        )
+    )
 
 
 def needs_table(found: Sequence[object], as_json: bool, if_empty: str) -> bool:
-    """Print a list as JSON, or say that it is empty. Return True if the caller has to show it instead."""
+    """Print a list as JSON, or `if_empty` if it is empty.
+
+    Return True if neither applies, so the caller prints a table.
+    """
     if as_json:
         say_json(found)
     elif not found:
@@ -128,10 +139,10 @@ def confirm(question: str, abort: bool = True) -> bool:
 
 def table(*columns: str, title: str | None = None, right: Sequence[str] = ()) -> FittingTable:
     """Return an empty table, which escapes control characters in its text. `right`: the columns with numbers."""
-    made = FittingTable(title=title and one_line(title), title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False)
+    output = FittingTable(title=title and one_line(title), title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False)
     for column in columns:
-        made.add_column(one_line(column), justify="right" if column in right else "left", overflow="fold")
-    return made
+        output.add_column(one_line(column), justify="right" if column in right else "left", overflow="fold")
+    return output
 
 
 def cell(text: str) -> Text:
@@ -140,9 +151,9 @@ def cell(text: str) -> Text:
 
 
 def meant(name: str, names: Sequence[str]) -> str:
-    """Return a question about the closest of `names`, if `name` may be misspelt."""
-    close = difflib.get_close_matches(name, names, n=1)
-    return f" Is {one_line(close[0])} meant?" if close else ""
+    """Return a question that suggests the closest of `names` for a misspelt `name`, or ""."""
+    matches = difflib.get_close_matches(name, names, n=1)
+    return f" Is {one_line(matches[0])} meant?" if matches else ""
 
 
 def handler_of(one: BuiltSubscriber) -> str:
@@ -151,7 +162,7 @@ def handler_of(one: BuiltSubscriber) -> str:
 
 
 def source_of(one: BuiltSubscriber) -> str:
-    """Return the name that it subscribes to, or when it is due."""
+    """Return the queue, topic or table that a subscriber reads, or its schedule."""
     if one.declaration.schedule is not None:
         return one.declaration.schedule
     source = one.declaration.source
@@ -162,36 +173,43 @@ def source_of(one: BuiltSubscriber) -> str:
 
 def show_errors(errors: Sequence[BaseException], heading: str = "") -> None:
     """Print errors on stderr: one as it is, several numbered below `heading`."""
-    lines = [Text.assemble(("error: ", "bold red"), _indented(heading or completed(located(errors[0]))))]
+    lines = [
+        Text.assemble(
+            ("error: ", "bold red"), _indent_continuation(heading or complete_commands(text_with_location(errors[0])))
+        )
+    ]
     if heading:
-        lines += [Text(_indented(f"  {number}. {completed(located(error))}")) for number, error in enumerate(errors, 1)]
+        lines += [
+            Text(_indent_continuation(f"  {number}. {complete_commands(text_with_location(error))}"))
+            for number, error in enumerate(errors, 1)
+        ]
     for line in lines:
         console(stderr=True).print(line, soft_wrap=True)
 
 
-def _indented(error: str) -> str:
-    """An error may have several lines and may quote foreign text, but none of its lines must look like a new error."""
+def _indent_continuation(error: str) -> str:
+    """Indent the further lines of an error, so that none looks like a new error. An error may quote foreign text."""
     return re.sub(r"\n(?=[^ \n])", "\n    ", printable(error))
 
 
 def errors_of(group: ExceptionGroup[Exception]) -> list[Exception]:
     """Return the errors in a group, including nested groups."""
-    found: list[Exception] = []
+    errors: list[Exception] = []
     inner: Exception | ExceptionGroup[Exception]
     for inner in group.exceptions:
         if isinstance(inner, ExceptionGroup):
-            found += errors_of(cast("ExceptionGroup[Exception]", inner))
+            errors += errors_of(cast("ExceptionGroup[Exception]", inner))
         else:
-            found.append(inner)
-    return found
+            errors.append(inner)
+    return errors
 
 
 def reporting(command: Callable[P, T]) -> Callable[P, T]:
     """Return a command that reports `StreamError` without a traceback, with exit code 1."""
 
     @wraps(command)
-    def told(*args: P.args, **kwargs: P.kwargs) -> T:
-        with proposing_for(kwargs.get("app"), kwargs.get("broker")):
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        with suggesting_options(kwargs.get("app"), kwargs.get("broker")):
             try:
                 return command(*args, **kwargs)
             except StreamError as error:
@@ -204,4 +222,4 @@ def reporting(command: Callable[P, T]) -> Callable[P, T]:
                 show_errors(errors, f"{group.message.partition(':')[0].strip()}:")
         raise typer.Exit(1)
 
-    return told
+    return wrapper

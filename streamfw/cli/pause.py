@@ -1,4 +1,7 @@
-"""``streamfw pause`` and ``streamfw resume``: stop and continue groups in all their processes."""
+"""``streamfw pause`` and ``streamfw resume``: stop and continue groups in all their processes.
+
+A pause is a row in a database, the pause store: the broker itself if it is one, or else the app's store.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +24,19 @@ from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
 from streamfw.util.addresses import same_broker
 
-from .advice import proposed
-from .app_loading import tasks_app
-from .brokers import broker_of_command, built_of, built_with_store, not_memory, on_broker, subscriptions_of
+from .advice import suggest_command
+from .app_loading import django_tasks_app
+from .brokers import broker_of_command, build_if_app_or_store, built_of, not_memory, on_broker, subscriptions_of
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
 
-Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="What the groups subscribe to.")]
-Group: TypeAlias = Annotated[
+NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="What the groups subscribe to.")]
+GroupOption: TypeAlias = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="Only this group (default: all, or those of --app).")
 ]
 
 
 @reporting
-def pause(name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Group = None) -> None:
+def pause(name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None) -> None:
     """Stop handling the messages of a name until it is resumed, in all processes, even those that start later.
 
     Running handlers finish, and publishing continues. A broker that is no database needs the setting `store`.
@@ -43,16 +46,16 @@ def pause(name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Gr
 
 
 @reporting
-def resume(name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Group = None) -> None:
+def resume(name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None) -> None:
     """Let the paused groups of a name continue, in all processes."""
     set_paused(name, broker, app, group, paused=False)
 
 
-class _Groups(NamedTuple):
+class _PauseTarget(NamedTuple):
     """The groups that a command means at one broker, and the database that keeps their pauses."""
 
     broker: Broker
-    keeper: Broker
+    pause_store: Broker
     pauses: dict[GroupPause, Subscription]
 
     def describe(self, groups: Sequence[str]) -> str:
@@ -60,147 +63,170 @@ class _Groups(NamedTuple):
 
 
 def set_paused(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
-    """Carry out one of the two commands."""
-    if app is not None or (url is None and tasks_app() is not None):
-        found = _of_app(built_of(url, app, whole=True), name, group, url is not None)
+    """Pause or resume the groups that the options name, and print the result."""
+    if app is not None or (url is None and django_tasks_app() is not None):
+        targets = _targets_of_app(built_of(url, app, whole=True), name, group, url is not None)
     else:
-        found = [_of_broker(url, name, group)]
+        targets = [_target_of_broker(url, name, group)]
     if paused:
-        _pause(found)
+        _pause(targets)
     else:
-        _resume(found)
+        _resume(targets)
 
 
-def _pause(found: Sequence[_Groups]) -> None:
-    for one in found:
-        on_broker(one.keeper, partial(pausing.pause_groups, groups=one.pauses))
-    asyncio.run(pausing.until_noticed())
-    for one in found:
-        say(f"Paused: {one.describe([each.group for each in one.pauses])}.")
-    say(f"Running handlers finish. To continue, run {proposed('resume', next(iter(found[0].pauses)).name)}")
+def _pause(targets: Sequence[_PauseTarget]) -> None:
+    for target in targets:
+        on_broker(target.pause_store, partial(pausing.pause_groups, groups=target.pauses))
+    asyncio.run(pausing.wait_until_noticed())
+    for target in targets:
+        say(f"Paused: {target.describe([pause.group for pause in target.pauses])}.")
+    say(f"Running handlers finish. To continue, run {suggest_command('resume', next(iter(targets[0].pauses)).name)}")
 
 
-def _resume(found: Sequence[_Groups]) -> None:
-    for one in found:
-        resumed = on_broker(one.keeper, partial(pausing.resume_groups, groups=one.pauses))
+def _resume(targets: Sequence[_PauseTarget]) -> None:
+    for target in targets:
+        resumed = on_broker(target.pause_store, partial(pausing.resume_groups, groups=target.pauses))
         if resumed:
-            say(f"Resumed: {one.describe(list(resumed))}.")
+            say(f"Resumed: {target.describe(list(resumed))}.")
         else:
-            say(f"Not paused: {one.describe([each.group for each in one.pauses])}.")
+            say(f"Not paused: {target.describe([pause.group for pause in target.pauses])}.")
             say("A process that was paused by HTTP or by app.pause is resumed in the same way.")
 
 
-def _of_app(built: Built, name: str, group: str | None, has_url: bool) -> list[_Groups]:
+def _targets_of_app(built: Built, name: str, group: str | None, has_url: bool) -> list[_PauseTarget]:
     """Return the app's groups at each broker from which it reads `name`."""
-    at = _subscriptions_by_broker(built, name)
-    if not at:
-        raise CommandError(_not_subscribed(built, name))
+    by_broker = _subscriptions_by_broker(built, name)
+    if not by_broker:
+        raise CommandError(_explain_unknown_name(built, name))
     if has_url:
-        at = {broker: at[broker] for broker in _meant_by_url(built, list(at))}
-        if not at:
+        by_broker = {broker: by_broker[broker] for broker in _brokers_at_url(built, list(by_broker))}
+        if not by_broker:
             raise CommandError(f"the app reads {name!r} from another broker: leave out --broker")
-    groups = sorted({one.group for found in at.values() for one in found})
+    groups = sorted({subscription.group for subscriptions in by_broker.values() for subscription in subscriptions})
     if group is not None and group not in groups:
         raise CommandError(f"the app reads {name!r} as {', '.join(groups)}: for group {group!r}, leave out --app")
-    chosen = {broker: [one for one in found if group in (None, one.group)] for broker, found in at.items()}
+    chosen = {
+        broker: [subscription for subscription in subscriptions if group in (None, subscription.group)]
+        for broker, subscriptions in by_broker.items()
+    }
     return [
-        _groups(broker, built.brokers[broker], _keeper(name, broker, built.brokers, built.store), found)
-        for broker, found in chosen.items()
-        if found
+        _make_target(
+            broker, built.brokers[broker], _require_pause_store(name, broker, built.brokers, built.store), subscriptions
+        )
+        for broker, subscriptions in chosen.items()
+        if subscriptions
     ]
 
 
 def _subscriptions_by_broker(built: Built, name: str) -> dict[str, list[Subscription]]:
     by_broker = {}
     for broker in built.brokers:
-        known = [*subscriptions_of(built, broker), *subscriptions_for(built, broker, name)]
-        if found := [one for one in known if one.name == name]:
-            by_broker[broker] = found
+        subscriptions = [*subscriptions_of(built, broker), *subscriptions_for(built, broker, name)]
+        if matching := [subscription for subscription in subscriptions if subscription.name == name]:
+            by_broker[broker] = matching
     return by_broker
 
 
-def _meant_by_url(built: Built, brokers: Sequence[str]) -> list[str]:
+def _brokers_at_url(built: Built, brokers: Sequence[str]) -> list[str]:
     """Return the brokers that ``--broker`` means. It has replaced the default one, but may be the URL of another."""
     address = built.brokers["default"].address()
-    alike = [broker for broker in brokers if same_broker(built.brokers[broker].address(), address)]
-    others = [broker for broker in alike if broker != "default"]
-    return others or alike
+    at_address = [broker for broker in brokers if same_broker(built.brokers[broker].address(), address)]
+    others = [broker for broker in at_address if broker != "default"]
+    return others or at_address
 
 
-def _not_subscribed(built: Built, name: str) -> str:
-    for d in (one.declaration for one in built.templates):
-        if name in (d.name, d.handler_name):
-            return f"{d.where} is a template: give the name of one subscription, with values for the placeholders"
-    for one in built.subscribers:
-        handler = one.declaration.handler_name
+def _explain_unknown_name(built: Built, name: str) -> str:
+    """Return the error text for a name that the app does not subscribe to. It may be a template's or a handler's."""
+    for declaration in (template.declaration for template in built.templates):
+        if name in (declaration.name, declaration.handler_name):
+            return (
+                f"{declaration.where} is a template: give the name of one subscription, with values for "
+                "the placeholders"
+            )
+    for subscriber in built.subscribers:
+        handler = subscriber.declaration.handler_name
         if name in (handler, handler.rpartition(".")[2]):
-            return f"{name!r} is a handler: give the name that it subscribes to, {shlex.quote(one.subscription.name)}"
-    names = sorted({one.name for broker in built.brokers for one in subscriptions_of(built, broker)})
+            return (
+                f"{name!r} is a handler: give the name that it subscribes to, "
+                f"{shlex.quote(subscriber.subscription.name)}"
+            )
+    names = sorted({subscription.name for broker in built.brokers for subscription in subscriptions_of(built, broker)})
     return f"the app does not subscribe to {name!r}{near(name, names)}"
 
 
-def _of_broker(url: str | None, name: str, group: str | None) -> _Groups:
+def _target_of_broker(url: str | None, name: str, group: str | None) -> _PauseTarget:
     """Return the groups that the broker lists at `name`. Without `url`, the store may have that name instead."""
     brokers = {"default": broker_of_command(url)}
     store = None
-    if (built := built_with_store(url, None)) is not None:
+    if (built := build_if_app_or_store(url, None)) is not None:
         brokers = built.brokers
         store = built.store
-    names: set[str] = set()
+    other_names: set[str] = set()
     for broker in dict.fromkeys(["default", store if store and url is None else "default"]):
-        keeper = _keeper(name, broker, brokers, store)
+        pause_store = _require_pause_store(name, broker, brokers, store)
         listed = _listed_groups(brokers[broker], name, group)
-        listed |= _paused_groups(broker, brokers[broker], keeper)
-        groups = sorted({each for at, each in listed if at == name and each})
+        listed |= _paused_groups(broker, brokers[broker], pause_store)
+        groups = sorted({listed_group for listed_name, listed_group in listed if listed_name == name and listed_group})
         if group is not None and groups and group not in groups:
             raise CommandError(f"no group {group!r} reads {name!r}; its groups are {', '.join(groups)}")
         if groups:
-            chosen = [Subscription(name, each) for each in groups if group in (None, each)]
-            return _groups(broker, brokers[broker], keeper, chosen)
-        names |= {at for at, each in listed if each}
+            chosen = [Subscription(name, listed_group) for listed_group in groups if group in (None, listed_group)]
+            return _make_target(broker, brokers[broker], pause_store, chosen)
+        other_names |= {listed_name for listed_name, listed_group in listed if listed_group}
     if is_broadcast(name):
         raise CommandError("a broadcast has no groups: to name its handlers, give --app MODULE:APP")
-    unknown = f"no group is known to read {name!r}{near(name, sorted(names))}"
-    if not unknown.endswith("?"):
-        unknown += "."
-    raise CommandError(f"{unknown} For a table, its changes, or an app that has not run yet, give --app MODULE:APP")
+    problem = f"no group is known to read {name!r}{near(name, sorted(other_names))}"
+    if not problem.endswith("?"):
+        problem += "."
+    raise CommandError(f"{problem} For a table, its changes, or an app that has not run yet, give --app MODULE:APP")
 
 
 def _listed_groups(broker: Broker, name: str, group: str | None) -> set[tuple[str, str]]:
     """Return each name and group that a broker lists."""
-    asked = [] if group is None else [Subscription(name, group)]
-    listed = on_broker(not_memory(broker, "nothing can be paused on"), partial(_listed, asked=asked))
+    subscriptions = [] if group is None else [Subscription(name, group)]
+    listed = on_broker(
+        not_memory(broker, "nothing can be paused on"), partial(_query_groups, subscriptions=subscriptions)
+    )
     if listed is None:
         raise CommandError(f"{broker.describe()} does not list its groups: give --app MODULE:APP or --group")
-    return {(at, each) for at, each in listed if not is_broadcast(at)}  # no handler knows a listener's group
+    # No handler knows a listener's group.
+    return {(listed_name, listed_group) for listed_name, listed_group in listed if not is_broadcast(listed_name)}
 
 
-def _paused_groups(broker_name: str, broker: Broker, keeper: Broker) -> set[tuple[str, str]]:
+def _paused_groups(broker_name: str, broker: Broker, pause_store: Broker) -> set[tuple[str, str]]:
     """Return each name and group with a pause at a broker. Such a group may be gone, or unknown without the app."""
     paused = set()
-    for stored in on_broker(keeper, pausing.stored_pauses):
+    for stored in on_broker(pause_store, pausing.stored_pauses):
         if stored.is_like(pausing.pause_of(Subscription(stored.name, stored.group), broker_name, broker)):
             paused.add((stored.name, stored.group))
     return paused
 
 
-async def _listed(connection: Connection, asked: Sequence[Subscription]) -> set[tuple[str, str]] | None:
+async def _query_groups(connection: Connection, subscriptions: Sequence[Subscription]) -> set[tuple[str, str]] | None:
+    """Return the (name, group) of each queue, or None if the broker cannot list them."""
     try:
-        return {(one.name, one.group) for one in await Administration.of(connection).queues(asked)}
+        return {(queue.name, queue.group) for queue in await Administration.of(connection).queues(subscriptions)}
     except Unsupported:
         return None
 
 
-def _keeper(name: str, broker: str, brokers: dict[str, Broker], store: str | None) -> Broker:
-    keeper = pausing.keeper_of(broker, brokers, store)
-    if keeper is None:
+def _require_pause_store(name: str, broker: str, brokers: dict[str, Broker], store: str | None) -> Broker:
+    """Return the database that stores the pauses of `broker`. Raises `CommandError` if there is none."""
+    store_name = pausing.pause_database_of(broker, brokers, store)
+    if store_name is None:
         raise CommandError(
             f"{brokers[broker].describe()} cannot keep a pause of {name!r}, and no database is the app's store: add "
             "the setting `store`. Without one, use the port of `streamfw run --http` on each machine: POST "
             "/subscribers/HANDLER/pause or /resume, with the token `http_token`"
         )
-    return brokers[keeper]
+    return brokers[store_name]
 
 
-def _groups(broker_name: str, broker: Broker, keeper: Broker, subscriptions: Sequence[Subscription]) -> _Groups:
-    return _Groups(broker, keeper, {pausing.pause_of(one, broker_name, broker): one for one in subscriptions})
+def _make_target(
+    broker_name: str, broker: Broker, pause_store: Broker, subscriptions: Sequence[Subscription]
+) -> _PauseTarget:
+    return _PauseTarget(
+        broker,
+        pause_store,
+        {pausing.pause_of(subscription, broker_name, broker): subscription for subscription in subscriptions},
+    )

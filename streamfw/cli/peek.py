@@ -12,18 +12,18 @@ import typer
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
 from streamfw.discarding.stored import peek_stored
-from streamfw.discarding.surroundings import Surroundings
+from streamfw.discarding.surroundings import RemovalContext
 from streamfw.engine.assembly.built import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import task_of, time_of
 from streamfw.util.printable import one_line
 
-from .brokers import Place, built_with_store, missing_data, not_memory, on_broker, place_of, require_queue
+from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
 from .messages import TaskOption, as_records, show_message
 from .output import AppOption, AsJson, BrokerUrl, CommandError, reporting, say, say_json, warn
 
-_SEARCHED = (100, 10_000)  # messages in which --task looks, first and at most
+_TASK_SEARCH_LIMITS = (100, 10_000)  # the numbers of messages that --task searches, first and at most
 
 
 @reporting
@@ -47,81 +47,100 @@ def peek(
     """
     place = place_of(name, broker, app)
     not_memory(place.broker, f"{name!r} is empty on")
-    built = built_with_store(broker, app)
+    built = build_if_app_or_store(broker, app)
 
-    async def oldest(connection: Connection, limit: int) -> Sequence[Message]:
-        subscription = await group_at(connection, place, name, group)
+    async def read_oldest(connection: Connection, limit: int) -> Sequence[Message]:
+        subscription = await resolve_subscription(connection, place, name, group)
         retries: Sequence[Message] = ()
         if isinstance(connection, Retrying) and subscription.group:
             retries = await connection.retries(subscription, limit)
         waiting = await Administration.of(connection).peek(subscription, limit)
-        retried = {one.message_id for one in retries}
-        found = [*retries, *(one for one in waiting if one.message_id not in retried)]
-        if built is not None and len(found) < limit:
-            found += await _in_store(connection, subscription, built, place.broker_name)
-        return found[:limit]
+        retry_ids = {message.message_id for message in retries}
+        messages = [*retries, *(message for message in waiting if message.message_id not in retry_ids)]
+        if built is not None and len(messages) < limit:
+            messages += await _peek_store(connection, subscription, built, place.broker_name)
+        return messages[:limit]
 
-    async def look(connection: Connection) -> Sequence[Message]:
+    async def read_matching(connection: Connection) -> Sequence[Message]:
         if not task:
-            return await oldest(connection, limit)
+            return await read_oldest(connection, limit)
         calls: list[Message] = []
-        for most in _SEARCHED:
-            read = await oldest(connection, most)
-            calls = [one for one in read if task_of(one) == task]
-            if len(calls) >= limit or len(read) < most:
+        for search_limit in _TASK_SEARCH_LIMITS:
+            messages = await read_oldest(connection, search_limit)
+            calls = [message for message in messages if task_of(message) == task]
+            if len(calls) >= limit or len(messages) < search_limit:
                 return calls[:limit]
-        warn(f"only the first {_SEARCHED[-1]:,} messages were searched: `streamfw jobs list --task` finds all")
+        warn(
+            f"only the first {_TASK_SEARCH_LIMITS[-1]:,} messages were searched: `streamfw jobs list --task` finds all"
+        )
         return calls
 
-    found = on_broker(place.broker, look)
+    messages = on_broker(place.broker, read_matching)
     if json:
-        say_json([record | _of_retry(one) for one, record in zip(found, as_records(found), strict=True)])
+        say_json(
+            [record | _retry_fields(message) for message, record in zip(messages, as_records(messages), strict=True)]
+        )
         return
-    for message in found:
-        show_message(message, [("published", time_of(message)), *((n, str(v)) for n, v in _of_retry(message).items())])
-    if not found:
+    for message in messages:
+        show_message(
+            message,
+            [
+                ("published", time_of(message)),
+                *((label, str(value)) for label, value in _retry_fields(message).items()),
+            ],
+        )
+    if not messages:
         say(f"{'No such task' if task else 'Nothing'} waits at {one_line(name)}.")
 
 
-async def _in_store(connection: Connection, subscription: Subscription, built: Built, broker: str) -> list[Message]:
+async def _peek_store(connection: Connection, subscription: Subscription, built: Built, broker: str) -> list[Message]:
     """Return the delayed and unique messages that wait in the app's store."""
     async with AsyncExitStack() as stack:
-        around = Surroundings(connection, subscription, built, stack)
-        if around.broker != broker or any(map(missing_data, built.brokers.values())):
+        surroundings = RemovalContext(connection, subscription, built, stack)
+        if surroundings.broker != broker or any(map(missing_data, built.brokers.values())):
             return []
         try:
-            return await peek_stored(around)
+            return await peek_stored(surroundings)
         except BrokerError as error:
             warn(f"delayed messages in the store are not shown: {error}")
             return []
 
 
-def _of_retry(message: Message) -> dict[str, str | int]:
+def _retry_fields(message: Message) -> dict[str, str | int]:
     if not isinstance(message, RetryingMessage):
         return {}
-    due = datetime.fromtimestamp(min(max(message.due, 0.0), 2.0**35), UTC)  # a pause may be longer than any date
+    due = datetime.fromtimestamp(min(max(message.due, 0.0), 2.0**35), UTC)  # a delay may be longer than any date
     return {"attempt": message.attempt, "due": due.isoformat(timespec="seconds"), "error": message.error}
 
 
-async def group_at(connection: Connection, place: Place, name: str, group: str | None) -> Subscription:
-    """Return the subscription of `group` to `name`. None: its only group, or what waits for the first one. Raises
-    `CommandError` for an unknown name, or if there are several groups."""
-    known = {(one.name, one.group): one for one in place.subscriptions}
-    asked = list(place.subscriptions)
-    if group and (name, group) not in known and any(one.name == name and one.source is None for one in asked):
-        asked.append(Subscription(name, group))  # a former group, which RabbitMQ would not list
+async def resolve_subscription(connection: Connection, place: Place, name: str, group: str | None) -> Subscription:
+    """Return the subscription of `group` to `name`.
+
+    If `group` is None, take the name's only group. A name without groups gives the empty group, which stands for the
+    messages that wait for the first one. Raises `CommandError` for an unknown name, or if there are several groups.
+    """
+    declared = {(subscription.name, subscription.group): subscription for subscription in place.subscriptions}
+    to_query = list(place.subscriptions)
+    if (
+        group
+        and (name, group) not in declared
+        and any(subscription.name == name and subscription.source is None for subscription in to_query)
+    ):
+        to_query.append(Subscription(name, group))  # a former group, which RabbitMQ would not list
     try:
-        groups = sorted({one.group for one in await Administration.of(connection).queues(asked) if one.name == name})
+        groups = sorted(
+            {queue.group for queue in await Administration.of(connection).queues(to_query) if queue.name == name}
+        )
     except Unsupported:
         groups = []
     if group is None:
-        groups = groups if len(groups) < 2 else [one for one in groups if one]
+        groups = groups if len(groups) < 2 else [group_name for group_name in groups if group_name]
         if len(groups) > 1:
             raise CommandError(f"{name!r} has the groups {', '.join(groups)}: choose one with --group")
         if not groups:
             await require_queue(connection, name, place.subscriptions)
         group = groups[0] if groups else ""
     elif group not in groups and groups:
-        others = f"its groups are {', '.join(filter(None, groups))}" if any(groups) else "it has no group"
-        raise CommandError(f"no group {group!r} reads {name!r}; {others}")
-    return known.get((name, group)) or Subscription(name, group)
+        hint = f"its groups are {', '.join(filter(None, groups))}" if any(groups) else "it has no group"
+        raise CommandError(f"no group {group!r} reads {name!r}; {hint}")
+    return declared.get((name, group)) or Subscription(name, group)

@@ -1,4 +1,4 @@
-"""All commands together."""
+"""The Typer program with all commands imported. `streamfw.cli.main` builds a faster one with a single command."""
 
 from __future__ import annotations
 

@@ -24,10 +24,10 @@ from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built import Built
-from streamfw.engine.publishing.unheard import judged_all
+from streamfw.engine.publishing.unheard import resolve_all_unroutable
 from streamfw.errors import PublishError, StreamError
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
-from streamfw.outbox.waiting import Waiting
+from streamfw.outbox.waiting import WaitingMessages
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.sizes import check_sizes
 
@@ -35,12 +35,13 @@ from .brokers import Place, built_of, missing_data, not_memory, place_of
 from .lines import BadLine, json_lines
 from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors, warn
 
-_TOGETHER = 1000  # messages per call of Connection.publish
-_LARGEST = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
+_BATCH_SIZE = 1000  # messages per call of Connection.publish
+_DEFAULT_MAX_BODY = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
-_LIKE_FIELDS = re.compile(rb"[\s']*([{[]|[A-Za-z_]\w*=[^=\s])")  # also name=value, but not the padding of Base64
-_NOT_JSON = "the body is published as it is, but a handler that expects JSON will make it a dead letter"
-_TOLD = 10  # refusals that are shown separately
+# The start of a body that is meant to have fields: JSON or name=value, but not the padding of Base64.
+_LOOKS_STRUCTURED = re.compile(rb"[\s']*([{[]|[A-Za-z_]\w*=[^=\s])")
+_NOT_JSON_WARNING = "the body is published as it is, but a handler that expects JSON will make it a dead letter"
+_MAX_ERRORS_SHOWN = 10  # refusals that are shown separately
 
 
 @reporting
@@ -70,45 +71,45 @@ def publish(
         raise CommandError("NAME is empty: a message goes to a name")
     from_file = body == "-" or body.startswith("@")
     _check_combination(from_file, message_id, count, lines, from_line)
-    first = Outgoing(
+    message = Outgoing(
         name=name,
         body=body.encode("utf-8", "surrogateescape"),  # invalid text is published as its original bytes
         message_id=message_id or new_message_id(),
         key=key,
-        headers=Headers([_pair(one) for one in header or ()]),
+        headers=Headers([_parse_header(option) for option in header or ()]),
         delay=delay,
         kept=not is_broadcast(name),
         allow_unroutable=is_broadcast(name),
     )
-    _add_times(first, expires)
-    check_sizes(first)
+    _add_time_headers(message, expires)
+    check_sizes(message)
     place = place_of(name, broker, app)
-    longest = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _LARGEST
-    if app is not None and all(name != one.name for one in place.subscriptions):
+    max_body = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _DEFAULT_MAX_BODY
+    if app is not None and all(name != subscription.name for subscription in place.subscriptions):
         _warn_of_wrong_name(name, built_of(broker, app))
-    target, waiting = _target(first, place, broker, app)
+    target, delay_outbox = _choose_broker(message, place, broker, app)
     if path := missing_data(target):
-        _note(f"There is no database at {path} yet; publishing creates it.")
-    labels_json = place.broker.capabilities.json_content_type
+        _print_to_stderr(f"There is no database at {path} yet; publishing creates it.")
+    sets_json_type = place.broker.capabilities.json_content_type
     if from_file:
-        with _opened(body) as file:
+        with _open_input(body) as file:
             if lines:
-                if labels_json:
-                    first.headers = with_json_type(first.headers)
-                asyncio.run(_publish_lines(target, waiting, first, file, from_line, longest))
+                if sets_json_type:
+                    message.headers = with_json_type(message.headers)
+                asyncio.run(_publish_lines(target, delay_outbox, message, file, from_line, max_body))
                 return
-            first.body = _whole(file, longest)
+            message.body = _read_body(file, max_body)
         if body.lower().endswith((".jsonl", ".ndjson")):
-            _note("The whole file is one message. --lines sends one for each line.")
-    if CONTENT_TYPE not in first.headers:
-        _warn_of_broken_json(first.body)
-    if labels_json and _is_json(first.body):
-        first.headers = with_json_type(first.headers)
-    asyncio.run(_publish(target, waiting, first, count))
+            _print_to_stderr("The whole file is one message. --lines sends one for each line.")
+    if CONTENT_TYPE not in message.headers:
+        _warn_of_broken_json(message.body)
+    if sets_json_type and _is_json(message.body):
+        message.headers = with_json_type(message.headers)
+    asyncio.run(_publish_copies(target, delay_outbox, message, count))
 
 
-def _add_times(message: Outgoing, expires: float | None) -> None:
-    """Note in the headers when a message is due, and when it expires."""
+def _add_time_headers(message: Outgoing, expires: float | None) -> None:
+    """Record in the headers when a message is due, and when it expires."""
     if not (message.delay or expires):
         return
     if is_broadcast(message.name):
@@ -128,16 +129,26 @@ def _check_combination(from_file: bool, message_id: str | None, count: int, line
 
 def _warn_of_wrong_name(name: str, built: Built) -> None:
     """Warn of a handler's name or a misspelt one. It is no error, because another app may subscribe to that name."""
-    subscriptions = [one.subscription for one in built.subscribers] + [one.subscription for one in built.left_out]
-    subscriptions += [one for broker in built.brokers for one in subscriptions_for(built, broker, name)]
-    if any(name in (one.name, one.dead_letter) for one in subscriptions):
+    subscriptions = [subscriber.subscription for subscriber in built.subscribers] + [
+        subscriber.subscription for subscriber in built.left_out
+    ]
+    subscriptions += [
+        subscription for broker in built.brokers for subscription in subscriptions_for(built, broker, name)
+    ]
+    if any(name in (subscription.name, subscription.dead_letter) for subscription in subscriptions):
         return
-    unread = f"the app does not subscribe to {name!r}"
-    declared = [one.declaration for one in built.subscribers]
-    if of_handler := [one.name for one in declared if name in (one.handler_name, one.handler_name.rpartition(".")[2])]:
-        warn(f"{unread}, which is the name of a handler; to reach that handler, publish to {of_handler[0]!r}")
-    elif close := difflib.get_close_matches(name, [one.name for one in subscriptions], n=1, cutoff=0.8):
-        warn(f"{unread}; did you mean {close[0]!r}?")
+    problem = f"the app does not subscribe to {name!r}"
+    declarations = [subscriber.declaration for subscriber in built.subscribers]
+    if handler_sources := [
+        declaration.name
+        for declaration in declarations
+        if name in (declaration.handler_name, declaration.handler_name.rpartition(".")[2])
+    ]:
+        warn(f"{problem}, which is the name of a handler; to reach that handler, publish to {handler_sources[0]!r}")
+    elif matches := difflib.get_close_matches(
+        name, [subscription.name for subscription in subscriptions], n=1, cutoff=0.8
+    ):
+        warn(f"{problem}; did you mean {matches[0]!r}?")
 
 
 def _is_json(body: bytes) -> bool:
@@ -150,19 +161,19 @@ def _is_json(body: bytes) -> bool:
 
 def _warn_of_broken_json(body: bytes) -> None:
     """Warn of a body that is meant to have fields, but is not JSON. It is no error: subscribers may take any bytes."""
-    if (encoding := _other_encoding(body)) is not None:
+    if (encoding := _detect_wrong_encoding(body)) is not None:
         warn(
-            f"{_NOT_JSON}: it is in {encoding}, and JSON needs UTF-8. In PowerShell, write the file with "
+            f"{_NOT_JSON_WARNING}: it is in {encoding}, and JSON needs UTF-8. In PowerShell, write the file with "
             "`Set-Content -Encoding utf8`."
         )
         return
-    if not _LIKE_FIELDS.match(body):
+    if not _LOOKS_STRUCTURED.match(body):
         return
     try:
         msgspec.json.decode(body, type=msgspec.Raw)
     except (msgspec.DecodeError, RecursionError) as error:
         warn(
-            f"{_NOT_JSON}: {error}. "
+            f"{_NOT_JSON_WARNING}: {error}. "
             "JSON needs double quotes around names and text, and true, false and null in lower case. In a shell, "
             """write '{"id": 1}'. On Windows, or for a long body, give @FILE."""
         )
@@ -176,11 +187,11 @@ def _is_utf8(body: bytes) -> bool:
     return True
 
 
-def _other_encoding(body: bytes) -> str | None:
+def _detect_wrong_encoding(body: bytes) -> str | None:
     """Return the encoding of a body that is JSON, or meant to have fields, unless it is UTF-8."""
     encoding = json.detect_encoding(body)
     if encoding.startswith("utf-8"):
-        if _LIKE_FIELDS.match(body) and not _is_utf8(body) and _is_json(body.decode("latin-1").encode()):
+        if _LOOKS_STRUCTURED.match(body) and not _is_utf8(body) and _is_json(body.decode("latin-1").encode()):
             return "a code page such as Windows-1252"
         return None
     try:
@@ -188,14 +199,18 @@ def _other_encoding(body: bytes) -> str | None:
     except UnicodeError:
         return None
     has_bom = encoding in ("utf-16", "utf-32")  # without one, a binary number could pass for a digit
-    if _LIKE_FIELDS.match(as_utf8) or (has_bom and _is_json(as_utf8)):
+    if _LOOKS_STRUCTURED.match(as_utf8) or (has_bom and _is_json(as_utf8)):
         return encoding[:6].upper()
     return None
 
 
-def _target(message: Outgoing, place: Place, url: str | None, app: str | None) -> tuple[Broker, Waiting | None]:
-    """Return the broker that takes a message. A delayed one waits in the store, unless `url` names a broker that can
-    delay it."""
+def _choose_broker(
+    message: Outgoing, place: Place, url: str | None, app: str | None
+) -> tuple[Broker, WaitingMessages | None]:
+    """Return the broker that takes a message, and the store's `WaitingMessages` if the message has to wait there.
+
+    A delayed message waits in the store, unless `url` names a broker that can delay it.
+    """
     if message.delay and (app or read()[0].store) and (url is None or place.broker.capabilities.delay is None):
         built = built_of(url, app)
         if (waiting := built.publish_paths[place.broker_name].waiting) is not None and waiting.takes(message):
@@ -204,22 +219,23 @@ def _target(message: Outgoing, place: Place, url: str | None, app: str | None) -
 
 
 @asynccontextmanager
-async def _connected(broker: Broker, waiting: Waiting | None) -> AsyncIterator[Publish]:
+async def _open_publisher(broker: Broker, delay_outbox: WaitingMessages | None) -> AsyncIterator[Publish]:
+    """Connect, and yield a function that publishes a batch: directly, or into the store if `delay_outbox` is given."""
     async with broker.connect() as connection:
 
         async def publish(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-            answers = await connection.publish(messages)
-            return judged_all(messages, answers, in_code=False)
+            results = await connection.publish(messages)
+            return resolve_all_unroutable(messages, results, in_code=False)
 
-        yield publish if waiting is None else partial(waiting.publish, connection)
+        yield publish if delay_outbox is None else partial(delay_outbox.publish, connection)
 
 
-def _note(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     print(one_line(text), file=sys.stderr)
 
 
 @contextmanager
-def _opened(argument: str) -> Generator[BinaryIO, None, None]:
+def _open_input(argument: str) -> Generator[BinaryIO, None, None]:
     """Open ``-`` or ``@FILE`` without a buffer, so that a read returns what a pipe has so far."""
     if argument == "-":
         yield getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
@@ -234,7 +250,7 @@ def _opened(argument: str) -> Generator[BinaryIO, None, None]:
         yield file
 
 
-def _size(file: BinaryIO) -> int:
+def _file_size(file: BinaryIO) -> int:
     """Return the size of a file, and 0 for a pipe."""
     try:
         return os.fstat(file.fileno()).st_size if file.seekable() else 0
@@ -242,101 +258,124 @@ def _size(file: BinaryIO) -> int:
         return 0
 
 
-def _whole(file: BinaryIO, longest: int) -> bytes:
+def _read_body(file: BinaryIO, max_body: int) -> bytes:
+    """Return all of a file or pipe. Raises `CommandError` if it has more than `max_body` bytes."""
     body = bytearray()
-    size = _size(file)
-    while max(size, len(body)) <= longest:
+    size = _file_size(file)
+    while max(size, len(body)) <= max_body:
         if not (data := file.read(1024 * 1024)):
             return bytes(body)
         body += data
     raise CommandError(
-        f"not published: TooLarge: the input has more than {longest:,} bytes, the broker's max_body; --lines sends one "
+        f"not published: TooLarge: the input has more than {max_body:,} bytes, the broker's max_body; --lines sends "
+        "one "
         "message for each line"
     )
 
 
 async def _publish_lines(
-    broker: Broker, waiting: Waiting | None, like: Outgoing, file: BinaryIO, first: int, longest: int
+    broker: Broker,
+    delay_outbox: WaitingMessages | None,
+    template: Outgoing,
+    file: BinaryIO,
+    first_line: int,
+    max_body: int,
 ) -> None:
-    """Publish until a line is bad or refused. Every end says how far it got, so that the user can continue."""
+    """Publish a copy of `template` for each line, until a line is bad or refused.
+
+    However it ends, it prints how far it got, so that the user can continue.
+    """
     accepted = 0
-    next_line = first
+    next_line = first_line
     bar = Progress(console=console(stderr=True), transient=True, redirect_stdout=False, disable=not sys.stderr.isatty())
-    task = bar.add_task("Publishing", total=_size(file) or None)
-    async with _connected(broker, waiting) as send:
+    task = bar.add_task("Publishing", total=_file_size(file) or None)
+    async with _open_publisher(broker, delay_outbox) as send:
         try:
             with nullcontext() if bar.disable else bar:  # before rich 14.3, a disabled bar prints an empty line
-                async for found in json_lines(file, first, longest, lambda size: bar.advance(task, size)):
-                    for start in range(0, len(found), _TOGETHER):
-                        numbers, bodies = zip(*found[start : start + _TOGETHER], strict=True)
-                        messages = [_copy(like, body) for body in bodies]
-                        answers = await send(messages) or [None] * len(messages)
+                async for lines in json_lines(file, first_line, max_body, lambda size: bar.advance(task, size)):
+                    for start in range(0, len(lines), _BATCH_SIZE):
+                        line_numbers, bodies = zip(*lines[start : start + _BATCH_SIZE], strict=True)
+                        messages = [_copy_with_body(template, body) for body in bodies]
+                        results = await send(messages) or [None] * len(messages)
                         if not sys.stdout.isatty():  # the ids would scroll the bar away
-                            _tell(messages, answers)
-                        accepted += answers.count(None)
+                            _print_accepted(messages, results)
+                        accepted += results.count(None)
                         bar.update(task, description=counted(accepted, "message"))
-                        _check_answers(numbers, answers)
-                        next_line = numbers[-1] + 1
+                        _raise_first_refusal(line_numbers, results)
+                        next_line = line_numbers[-1] + 1
         except BadLine as error:
-            done = f"Published: {counted(accepted, 'message')}"
-            raise CommandError(f"{error}. {done}; continue with --from-line {error.number}") from None
+            summary = f"Published: {counted(accepted, 'message')}"
+            raise CommandError(f"{error}. {summary}; continue with --from-line {error.number}") from None
         except BaseException:
-            _note(f"Stopped. Continue with --from-line {next_line}, which may repeat up to {_TOGETHER:,} messages.")
+            _print_to_stderr(
+                f"Stopped. Continue with --from-line {next_line}, which may repeat up to {_BATCH_SIZE:,} messages."
+            )
             raise
-    _note(f"Published: {counted(accepted, 'message')}.")
+    _print_to_stderr(f"Published: {counted(accepted, 'message')}.")
 
 
-def _check_answers(numbers: Sequence[int], answers: Sequence[PublishError | None]) -> None:
-    for index, error in enumerate(answers):
+def _raise_first_refusal(line_numbers: Sequence[int], results: Sequence[PublishError | None]) -> None:
+    """Raise `BadLine` for the first line that the broker has refused, with the number of later ones that
+    it accepted.
+    """
+    for index, error in enumerate(results):
         if error is not None:
-            later = answers[index:].count(None)
-            also = f". Accepted behind it, up to line {numbers[-1]}: {counted(later, 'line')}" if later else ""
-            raise BadLine(numbers[index], f"was not accepted: {type(error).__name__}: {error}{also}")
+            accepted_later = results[index:].count(None)
+            addition = (
+                f". Accepted behind it, up to line {line_numbers[-1]}: {counted(accepted_later, 'line')}"
+                if accepted_later
+                else ""
+            )
+            raise BadLine(line_numbers[index], f"was not accepted: {type(error).__name__}: {error}{addition}")
 
 
-def _pair(header: str) -> tuple[str, bytes]:
+def _parse_header(header: str) -> tuple[str, bytes]:
     name, equals, value = header.partition("=")
     if not equals or not name:
         raise CommandError(f"--header {header!r}: name=value is needed")
     return name, value.encode("utf-8", "surrogateescape")
 
 
-async def _publish(broker: Broker, waiting: Waiting | None, first: Outgoing, count: int) -> None:
+async def _publish_copies(broker: Broker, delay_outbox: WaitingMessages | None, first: Outgoing, count: int) -> None:
     """Publish `first` and its copies in order. Print the ids of the accepted ones."""
     messages = _copies(first, count)
     refused: list[Exception] = []
-    async with _connected(broker, waiting) as send:
-        while together := list(islice(messages, _TOGETHER)):
-            answers = await send(together)
-            refused += _tell(together, answers or [None] * len(together))
+    async with _open_publisher(broker, delay_outbox) as send:
+        while batch := list(islice(messages, _BATCH_SIZE)):
+            results = await send(batch)
+            refused += _print_accepted(batch, results or [None] * len(batch))
     if not refused:
         return
     if count == 1:
-        show_errors([_named(refused[0])])
+        show_errors([_as_publish_failure(refused[0])])
     else:
-        more = f", the first {_TOLD} are" if len(refused) > _TOLD else ""
-        show_errors(refused[:_TOLD], f"{len(refused)} of {count} messages were not accepted{more}:")
+        cut_notice = f", the first {_MAX_ERRORS_SHOWN} are" if len(refused) > _MAX_ERRORS_SHOWN else ""
+        show_errors(refused[:_MAX_ERRORS_SHOWN], f"{len(refused)} of {count} messages were not accepted{cut_notice}:")
     raise typer.Exit(1)
 
 
 def _copies(first: Outgoing, count: int) -> Iterator[Outgoing]:
     yield first
     for _ in range(count - 1):
-        yield _copy(first, first.body)
+        yield _copy_with_body(first, first.body)
 
 
-def _copy(message: Outgoing, body: bytes) -> Outgoing:
-    timed = message.delay or EXPIRES in message.headers  # a line from a pipe may come much later
-    headers = with_due(message.headers, message.delay) if timed else message.headers
+def _copy_with_body(message: Outgoing, body: bytes) -> Outgoing:
+    """Return a copy of `message` with this body and a new id. Its delay and expiry count from now."""
+    has_times = message.delay or EXPIRES in message.headers  # a line from a pipe may come much later
+    headers = with_due(message.headers, message.delay) if has_times else message.headers
     return msgspec.structs.replace(message, body=body, message_id=new_message_id(), headers=headers)
 
 
-def _tell(messages: Sequence[Outgoing], answers: Sequence[PublishError | None]) -> list[Exception]:
-    accepted = [one_line(m.message_id) for m, answer in zip(messages, answers, strict=True) if answer is None]
+def _print_accepted(messages: Sequence[Outgoing], results: Sequence[PublishError | None]) -> list[Exception]:
+    """Print the ids of the accepted messages, and return the errors of the others."""
+    accepted = [
+        one_line(message.message_id) for message, result in zip(messages, results, strict=True) if result is None
+    ]
     if accepted:
         print("\n".join(accepted), flush=True)
-    return [answer for answer in answers if answer is not None]
+    return [result for result in results if result is not None]
 
 
-def _named(error: Exception) -> Exception:
+def _as_publish_failure(error: Exception) -> Exception:
     return StreamError(f"not published: {type(error).__name__}: {error}")

@@ -1,4 +1,7 @@
-"""``streamfw status --remaining``: what an app would leave behind if it stopped using its default broker."""
+"""``streamfw status --remaining``: the messages that an app would leave behind if it moved off its default broker.
+
+They are in the app's queues, in queues at its former names, among its dead letters, and in the store's outbox.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,17 @@ from functools import partial
 
 import msgspec
 
-from streamfw.app.places import note_declarations
-from streamfw.app.templates import finder_at
+from streamfw.app.places import set_declarations
+from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.errors import CommandError, Unsupported
 from streamfw.observe.depths import Place, keeps_topics, read_left_behind, reader_of, require_data
-from streamfw.observe.left_behind import at_former_names
+from streamfw.observe.left_behind import queues_at_former_names
 from streamfw.outbox.outbox import queue_of
-from streamfw.outbox.sharing import queue_to
+from streamfw.outbox.sharing import queue_of_target
 from streamfw.util.addresses import same_broker
 
 from .app_loading import load_app
@@ -27,7 +30,7 @@ from .brokers import built_of, not_memory, on_broker
 from .output import counted, warn
 
 
-class Remaining(msgspec.Struct, frozen=True):
+class RemainingQueue(msgspec.Struct, frozen=True):
     """A queue that is not known to be empty. `what`: its messages, in words."""
 
     name: str
@@ -35,44 +38,47 @@ class Remaining(msgspec.Struct, frozen=True):
     what: str
 
 
-def remaining_of(url: str | None, app: str) -> tuple[str, list[Remaining]]:
+def find_remaining(url: str | None, app: str) -> tuple[str, list[RemainingQueue]]:
     """Return the description of the app's default broker, or of the one at `url`, and what remains there."""
     built = built_of(url, app, whole=True)
     broker = not_memory(built.brokers["default"], "nothing waits on")
     for name in ("default", built.store or "default"):
         require_data(built.brokers[name])
-    places = [_place(built, name) for name in ("default", *built.brokers)]
-    note_declarations(places, load_app(app).settings.name, built)
-    found = asyncio.run(_read(built, places[0]))
-    if not found:
-        on_broker(broker, partial(_warn_of_unseen, places[0]))
-    return broker.describe(), found
+    places = [_place_of_broker(built, name) for name in ("default", *built.brokers)]
+    set_declarations(places, load_app(app).settings.name, built)
+    remaining = asyncio.run(_read_remaining(built, places[0]))
+    if not remaining:
+        on_broker(broker, partial(_warn_of_unchecked_queues, places[0]))
+    return broker.describe(), remaining
 
 
-def _place(built: Built, name: str) -> Place:
-    subscriptions = [one.subscription for one in built.subscribers if one.broker == name]
-    return Place(built.brokers[name], subscriptions, name, of_templates=finder_at(built, name))
+def _place_of_broker(built: Built, name: str) -> Place:
+    subscriptions = [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == name]
+    return Place(built.brokers[name], subscriptions, name, of_templates=subscription_finder_at(built, name))
 
 
-async def _read(built: Built, place: Place | None = None) -> list[Remaining]:
-    """A handler or a relay may move a message while the queues are read one after another, so it takes two empty
-    readings in a row to find nothing. `place` adds the queues at the app's former names."""
+async def _read_remaining(built: Built, place: Place | None = None) -> list[RemainingQueue]:
+    """Return the queues with messages, on the default broker and in the store's outbox.
+
+    A handler or a relay may move a message while the queues are read one after another, so it takes two empty readings
+    in a row to find nothing. `place` adds the queues at the app's former names.
+    """
     async with AsyncExitStack() as stack:
         broker = await stack.enter_async_context(built.brokers["default"].connect())
         store = None
-        if built.store is not None and not _is_store(built):
+        if built.store is not None and not _default_is_store(built):
             store = await stack.enter_async_context(built.brokers[built.store].connect())
         for _ in range(2):
-            found = await _on_broker(built, place, broker)
+            remaining = await _remaining_on_broker(built, place, broker)
             if store is not None:
-                found += await _in_outbox(built, store)
-            if found:
-                return found
+                remaining += await _remaining_in_outbox(built, store)
+            if remaining:
+                return remaining
     return []
 
 
-async def _warn_of_unseen(place: Place, connection: Connection) -> None:
-    """Name what the app may have left behind, although it is not known to be the app's."""
+async def _warn_of_unchecked_queues(place: Place, connection: Connection) -> None:
+    """Warn of queues that the app may have left behind, although they are not known to be the app's."""
     try:
         await Administration.of(connection).queues()
     except Unsupported:
@@ -84,32 +90,47 @@ async def _warn_of_unseen(place: Place, connection: Connection) -> None:
         return
     for queue in await read_left_behind(connection, place):
         if queue.left_behind_by:
-            words = ", ".join(_counts(queue))
-            warn(f"{queue.name} has {words} for the group {queue.group!r}, which this app may have had before")
+            counts = ", ".join(_format_counts(queue))
+            warn(f"{queue.name} has {counts} for the group {queue.group!r}, which this app may have had before")
 
 
-def _is_store(built: Built) -> bool:
+def _default_is_store(built: Built) -> bool:
     """Return whether the default broker is the store's database."""
     if built.store is None:
         return False
     return same_broker(built.brokers[built.store].address(), built.brokers["default"].address())
 
 
-def _subscriptions(built: Built) -> list[Subscription]:
+def _moving_subscriptions(built: Built) -> list[Subscription]:
     """Return the subscriptions whose messages no process reads after the move."""
-    subscribers = [one for one in built.subscribers if one.broker == "default" and not one.internal]
-    if not _is_store(built):
-        return [one.subscription for one in subscribers]
-    dead = {one.subscription.listed_at for one in subscribers if isinstance(one.subscription.source, QueueTable)}
-    return [one.subscription for one in subscribers if not _is_stored(one) and one.subscription.name not in dead]
+    subscribers = [
+        subscriber for subscriber in built.subscribers if subscriber.broker == "default" and not subscriber.internal
+    ]
+    if not _default_is_store(built):
+        return [subscriber.subscription for subscriber in subscribers]
+    table_dead_letters = {
+        subscriber.subscription.listed_at
+        for subscriber in subscribers
+        if isinstance(subscriber.subscription.source, QueueTable)
+    }
+    return [
+        subscriber.subscription
+        for subscriber in subscribers
+        if not _stays_with_store(subscriber) and subscriber.subscription.name not in table_dead_letters
+    ]
 
 
-def _is_stored(one: BuiltSubscriber) -> bool:
-    return one.declaration.schedule is not None or isinstance(one.subscription.source, QueueTable)
+def _stays_with_store(subscriber: BuiltSubscriber) -> bool:
+    return subscriber.declaration.schedule is not None or isinstance(subscriber.subscription.source, QueueTable)
 
 
-async def _on_broker(built: Built, place: Place | None, connection: Connection) -> list[Remaining]:
-    subscriptions = list({(one.name, one.group): one for one in _subscriptions(built)}.values())
+async def _remaining_on_broker(built: Built, place: Place | None, connection: Connection) -> list[RemainingQueue]:
+    """Return the app's queues on the default broker that are not known to be empty."""
+    subscriptions = list(
+        {
+            (subscription.name, subscription.group): subscription for subscription in _moving_subscriptions(built)
+        }.values()
+    )
     try:
         administration = Administration.of(connection)
         queues = await administration.queues(subscriptions)
@@ -120,38 +141,42 @@ async def _on_broker(built: Built, place: Place | None, connection: Connection) 
     if place is not None:
         place.adopt(queue.name for queue in queues)
         subscriptions += place.adopted
-    former = _former_queues(built, place, queues)
-    dead = {one.listed_at for one in subscriptions} | {f"{queue.name}.dead" for queue in former}
-    own_names = _names_of_app(built, subscriptions) | dead
+    former_queues = _queues_at_former_names(built, place, queues)
+    dead_letter_names = {declared.listed_at for declared in subscriptions} | {
+        f"{queue.name}.dead" for queue in former_queues
+    }
+    own_names = _names_of_app(built, subscriptions) | dead_letter_names
 
-    found = []
+    remaining = []
     for queue in queues:
-        if queue in former and (counts := ", ".join(_counts(queue))):
-            found.append(Remaining(queue.name, queue.group, f"{counts}, and the app has no subscriber for them"))
+        if queue in former_queues and (counts := ", ".join(_format_counts(queue))):
+            remaining.append(
+                RemainingQueue(queue.name, queue.group, f"{counts}, and the app has no subscriber for them")
+            )
         subscription = reader_of(built.brokers["default"], queue, subscriptions)
         if subscription is not None:
-            words = await _subscribed_counts(built, administration, queue, subscription)
+            phrases = await _subscribed_counts(built, administration, queue, subscription)
         elif queue.group or queue.name not in own_names:
             continue
-        elif queue.name in dead:
-            words = _dead_counts(queue)
+        elif queue.name in dead_letter_names:
+            phrases = _dead_letter_counts(queue)
         else:
-            words = list(_counts(queue))
-        if words:
-            found.append(Remaining(queue.name, queue.group, ", ".join(words)))
-    return found
+            phrases = list(_format_counts(queue))
+        if phrases:
+            remaining.append(RemainingQueue(queue.name, queue.group, ", ".join(phrases)))
+    return remaining
 
 
-def _former_queues(built: Built, place: Place | None, queues: Sequence[QueueStatus]) -> list[QueueStatus]:
-    former = [] if place is None else at_former_names(place.broker, queues, place.groups, place.declared)
-    if _is_store(built):  # schedules stay with the store
+def _queues_at_former_names(built: Built, place: Place | None, queues: Sequence[QueueStatus]) -> list[QueueStatus]:
+    former = [] if place is None else queues_at_former_names(place.broker, queues, place.groups, place.declared)
+    if _default_is_store(built):  # schedules stay with the store
         return [queue for queue in former if not queue.name.startswith("schedule.")]
     return former
 
 
 def _names_of_app(built: Built, subscriptions: Sequence[Subscription]) -> set[str]:
     """Return the names at which messages that wait for a first group count as the app's."""
-    names = {one.name for one in subscriptions}
+    names = {subscription.name for subscription in subscriptions}
     if subscriptions and not keeps_topics(built.brokers["default"]):
         names |= {name for broker, name in map(built.place_of, built.publishers) if broker == "default"}
     return names
@@ -160,45 +185,50 @@ def _names_of_app(built: Built, subscriptions: Sequence[Subscription]) -> set[st
 async def _subscribed_counts(
     built: Built, administration: Administration, queue: QueueStatus, subscription: Subscription
 ) -> list[str]:
-    """Return the counts of a queue that the app reads, and name those that the broker does not tell."""
+    """Return the counts of a queue that the app reads, and name those that the broker does not report."""
     if queue.delayed is None:
         queue = msgspec.structs.replace(queue, delayed=await administration.count_delayed(subscription))
-    words = list(_counts(queue))
+    phrases = list(_format_counts(queue))
     if queue.waiting is None and _is_log(built, subscription):
-        words.append("the broker does not tell how much of its log the group has read")
+        phrases.append("the broker does not tell how much of its log the group has read")
     if queue.in_work is None and queue.consumers:
-        words.append("the broker does not tell what its consumers hold, so stop them and ask again")
-    return words
+        phrases.append("the broker does not tell what its consumers hold, so stop them and ask again")
+    return phrases
 
 
-def _dead_counts(queue: QueueStatus) -> list[str]:
+def _dead_letter_counts(queue: QueueStatus) -> list[str]:
     if queue.waiting:
         return [counted(queue.waiting, "dead letter")]
-    words = list(_counts(queue))
+    phrases = list(_format_counts(queue))
     if queue.waiting is None:
-        words.append("the broker does not tell this user whether dead letters wait")
-    return words
+        phrases.append("the broker does not tell this user whether dead letters wait")
+    return phrases
 
 
 def _is_log(built: Built, subscription: Subscription) -> bool:
     return built.brokers["default"].capabilities_of(subscription).settlement == "positional"
 
 
-async def _in_outbox(built: Built, store: Connection) -> list[Remaining]:
+async def _remaining_in_outbox(built: Built, store: Connection) -> list[RemainingQueue]:
     """Return the rows that a relay may be sending to the broker. Delayed ones follow the app by an alias."""
-    common = queue_of("default")
+    common_queue = queue_of("default")
     origin = built.publish_paths["default"].origin
-    own = common if origin is None else queue_to(common, origin)
+    own_queue_prefix = common_queue if origin is None else queue_of_target(common_queue, origin)
     queues: Sequence[QueueStatus] = await Administration.of(store).queues()
-    due = [msgspec.structs.replace(one, delayed=0) for one in queues if one.name == common or one.name.startswith(own)]
+    due = [
+        msgspec.structs.replace(queue, delayed=0)
+        for queue in queues
+        if queue.name == common_queue or queue.name.startswith(own_queue_prefix)
+    ]
     return [
-        Remaining(one.name, one.group, f"{words} in the store's outbox")
-        for one in due
-        if (words := ", ".join(_counts(one)))
+        RemainingQueue(queue.name, queue.group, f"{counts} in the store's outbox")
+        for queue in due
+        if (counts := ", ".join(_format_counts(queue)))
     ]
 
 
-def _counts(queue: QueueStatus) -> Iterator[str]:
+def _format_counts(queue: QueueStatus) -> Iterator[str]:
+    """Yield a phrase such as "3 waiting" for each state in which the queue has messages."""
     for count, state in ((queue.waiting, "waiting"), (queue.delayed, "delayed"), (queue.in_work, "in work")):
         if count:
             yield f"{count} {state}"

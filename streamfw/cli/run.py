@@ -13,20 +13,20 @@ from typing import Annotated
 import typer
 
 from streamfw.app import App
-from streamfw.app.emptiness import uncountable
+from streamfw.app.emptiness import describe_uncountable_subscribers
 from streamfw.app.process import run as run_app
 from streamfw.app.run import subscribers_named
 from streamfw.brokerkit.private.django import under_django_tests
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.cli.supervisor.lifeline import Lifeline
-from streamfw.cli.supervisor.supervise import Port
+from streamfw.cli.supervisor.supervise import HttpPort
 from streamfw.cli.supervisor.supervise import reload as reload_processes
 from streamfw.cli.supervisor.supervise import supervise as supervise_processes
-from streamfw.config.reading import CONFIG, read
+from streamfw.config.reading import CONFIG_VARIABLE, read
 from streamfw.config.settings import Settings
 from streamfw.observe.logs import configure_logging
 
-from .app_loading import app_or_tasks, load_app
+from .app_loading import app_name_or_default, load_app
 from .completion import complete_app
 from .output import BrokerUrl, CommandError, reporting
 
@@ -83,76 +83,81 @@ def run(
 
     With --reload, running handlers finish before the new code starts. After an error, the next change restarts the app.
     """
-    app = app_or_tasks(app)
+    app = app_name_or_default(app)
     if lifeline is not None:
-        line = Lifeline(lifeline)
-        loaded = _loaded(app, config, broker, only, until_empty)
-        _as_worker(loaded, line, paused or ())
-        raise typer.Exit(run_app(loaded, wait, line, until_empty=until_empty))
+        worker_lifeline = Lifeline(lifeline)
+        loaded_app = _load_and_check(app, config, broker, only, until_empty)
+        _prepare_worker(loaded_app, worker_lifeline, paused or ())
+        raise typer.Exit(run_app(loaded_app, wait, worker_lifeline, until_empty=until_empty))
     if reload_dir and not reload:
         raise CommandError("--reload-dir says what --reload watches; give that, too")
     if reload and until_empty:
         raise CommandError("--reload waits for changes, and --until-empty ends: give only one of them")
     if not (reload or supervise or workers > 1):
         raise typer.Exit(
-            run_app(_loaded(app, config, broker, only, until_empty), wait, http=http, until_empty=until_empty)
+            run_app(_load_and_check(app, config, broker, only, until_empty), wait, http=http, until_empty=until_empty)
         )
     if under_django_tests():
         raise CommandError("under Django's tests, worker processes would reach the real databases: use a test app")
     if os.name != "posix":
         raise CommandError("--workers, --supervise and --reload need Linux or macOS; without them the app runs here")
-    settings = _log_as_parent(config)
-    port = Port(http or settings.http, settings.http_token)
-    arguments = _arguments(app, broker, wait, config, only)
+    settings = _configure_parent_logging(config)
+    port = HttpPort(http or settings.http, settings.http_token)
+    arguments = _worker_command(app, broker, wait, config, only)
     if until_empty:
         arguments.append("--until-empty")
     if reload:
-        named = config or Path(unwrapped(os.environ.get(CONFIG, "")) or "streamfw.toml")
-        raise typer.Exit(reload_processes(arguments, workers, reload_dir or [Path()], named, port))
+        config_path = config or Path(strip_quotes(os.environ.get(CONFIG_VARIABLE, "")) or "streamfw.toml")
+        raise typer.Exit(reload_processes(arguments, workers, reload_dir or [Path()], config_path, port))
     raise typer.Exit(supervise_processes(arguments, workers, port))
 
 
-def _loaded(target: str, config: Path | None, broker: str | None, only: list[str] | None, until_empty: bool) -> App:
+def _load_and_check(
+    target: str, config: Path | None, broker: str | None, only: list[str] | None, until_empty: bool
+) -> App:
+    """Load the app, apply the options and build it. Raises `CommandError` if ``--until-empty`` cannot work."""
     app = load_app(target, config)
     if broker is not None:
         app.use(broker, origin="--broker")
     if only:
         app.settings.only = only
     built = app.build()  # so that mistakes look as in ``streamfw check``
-    if until_empty and (reasons := "; ".join(uncountable(built))):
+    if until_empty and (reasons := "; ".join(describe_uncountable_subscribers(built))):
         raise CommandError(
             f"--until-empty cannot tell when all is done: {reasons}. Choose other subscribers with --only"
         )
     return app
 
 
-def _arguments(
+def _worker_command(
     app: str, broker: str | None, wait: float | None, config: Path | None, only: Sequence[str] | None
 ) -> list[str]:
-    """Return the command line of one worker."""
+    """Return the command line of one worker process."""
     options = (("--broker", broker), ("--wait", wait), ("--config", config))
-    given = [f"{option}={value}" for option, value in options if value is not None]
-    return [sys.executable, "-m", "streamfw.cli", "run", app, *given, *(f"--only={name}" for name in only or ())]
+    flags = [f"{option}={value}" for option, value in options if value is not None]
+    return [sys.executable, "-m", "streamfw.cli", "run", app, *flags, *(f"--only={name}" for name in only or ())]
 
 
-def _log_as_parent(config: Path | None) -> Settings:
+def _configure_parent_logging(config: Path | None) -> Settings:
+    """Set up the logging of the supervisor, which does not load the app. Return the configured settings."""
     settings, _ = read(config)  # the workers report mistakes in it
     configure_logging(settings.log == "json", settings.log_level.upper(), process=True)
     return settings
 
 
-def _as_worker(app: App, line: Lifeline, paused: Sequence[str]) -> None:
+def _prepare_worker(app: App, lifeline: Lifeline, paused: Sequence[str]) -> None:
+    """Prepare the app to run under a supervisor: set up logging, pause these subscribers, and attach the lifeline."""
     app.configure_logging(process=True)
     built = app.build()
     for name in paused:
         with contextlib.suppress(ValueError):  # new code may not have it any more
-            for one in subscribers_named(built, name):
-                one.paused_here = True
+            for subscriber in subscribers_named(built, name):
+                subscriber.paused_here = True
     for name, broker in built.brokers.items():
-        used = name in built.origins or any(one.broker == name for one in built.declared())
-        if used and broker.process_local:
+        is_used = name in built.origins or any(subscriber.broker == name for subscriber in built.declared())
+        if is_used and broker.process_local:
             logger.warning(
                 "%s: each worker process has messages of its own there, which end with it", broker.describe()
             )
-    line.app = app
-    line.drain_timeout = app.settings.drain_timeout
+    lifeline.app = app
+    lifeline.drain_timeout = app.settings.drain_timeout

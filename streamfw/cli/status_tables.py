@@ -1,4 +1,4 @@
-"""The tables of ``streamfw status``."""
+"""Prints the tables of ``streamfw status``: queues, dead letters and processes."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.findings import finding_of
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
-from streamfw.observe.outbox_queues import RELAY, outbox_wait
-from streamfw.observe.presence import Processes
-from streamfw.util.quantities import size
+from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
+from streamfw.observe.presence import ProcessReports
+from streamfw.util.quantities import format_size
 
 from .output import age, console, counted, number, say, table
 
-_TEXTS: Final = ("name", "group", "state", "host", "version", "queues")  # the other columns have numbers
+_TEXT_COLUMNS: Final = ("name", "group", "state", "host", "version", "queues")  # the other columns have numbers
 
 
-class Reading(NamedTuple):
+class QueueReading(NamedTuple):
     """A queue, the diagnosis of its group if it has one, and the subscribers that know their rates."""
 
     depth: Depth
     diagnosis: Diagnosis | None
-    rated: Sequence[SubscriberActivity] = ()
+    rated_subscribers: Sequence[SubscriberActivity] = ()
 
     @property
     def is_outbox(self) -> bool:
         """Whether a relay reads the queue."""
-        return self.depth.group == RELAY and outbox_wait(self.depth.name) is not None
+        return self.depth.group == RELAY_GROUP and outbox_wait(self.depth.name) is not None
 
     @property
     def is_healthy_outbox(self) -> bool:
@@ -41,23 +41,27 @@ class Reading(NamedTuple):
         return self.diagnosis.state in ("idle", "standby", "working", "busy")
 
 
-def show_queues(readings: Sequence[Reading]) -> None:
+def show_queues(readings: Sequence[QueueReading]) -> None:
     """Print the queues below their brokers, those of the user first."""
-    readings = sorted(readings, key=lambda one: (one.depth.dead_letters, one.is_outbox, not one.depth.group))
-    for broker in dict.fromkeys(one.depth.broker for one in readings):
-        here = [one for one in readings if one.depth.broker == broker]
-        rows = [one for one in here if not one.is_healthy_outbox]
-        _show(f"Queues on {broker}", [_of_queue(one) for one in rows if not one.depth.dead_letters])
-        _show(f"Dead letters on {broker}", [_of_queue(one) for one in rows if one.depth.dead_letters])
-        if outbox := [one.depth for one in here if one.is_healthy_outbox]:
-            is_rest = any(outbox_wait(one.depth.name) for one in rows)
-            if is_rest and _contents(outbox) == "empty":
+    readings = sorted(
+        readings, key=lambda reading: (reading.depth.dead_letters, reading.is_outbox, not reading.depth.group)
+    )
+    for broker in dict.fromkeys(reading.depth.broker for reading in readings):
+        of_broker = [reading for reading in readings if reading.depth.broker == broker]
+        rows = [reading for reading in of_broker if not reading.is_healthy_outbox]
+        _show_table(f"Queues on {broker}", [_queue_row(reading) for reading in rows if not reading.depth.dead_letters])
+        _show_table(
+            f"Dead letters on {broker}", [_queue_row(reading) for reading in rows if reading.depth.dead_letters]
+        )
+        if outbox := [reading.depth for reading in of_broker if reading.is_healthy_outbox]:
+            has_outbox_rows = any(outbox_wait(reading.depth.name) for reading in rows)
+            if has_outbox_rows and _describe_outbox(outbox) == "empty":
                 continue
-            say(f"{'The rest of the outbox' if is_rest else 'Outbox'} on {broker}: {_contents(outbox)}")
+            say(f"{'The rest of the outbox' if has_outbox_rows else 'Outbox'} on {broker}: {_describe_outbox(outbox)}")
             console().print()
 
 
-def _contents(outbox: Sequence[Depth]) -> str:
+def _describe_outbox(outbox: Sequence[Depth]) -> str:
     waiting = sum(depth.backlog or 0 for depth in outbox)
     delayed = sum(depth.delayed or 0 for depth in outbox)
     if delayed:
@@ -65,9 +69,9 @@ def _contents(outbox: Sequence[Depth]) -> str:
     return f"{counted(waiting, 'message')} waiting" if waiting else "empty"
 
 
-def _of_queue(reading: Reading) -> dict[str, str]:
+def _queue_row(reading: QueueReading) -> dict[str, str]:
     depth = reading.depth
-    failed = sum(one.failed_rate or 0.0 for one in reading.rated)
+    failed_rate = sum(subscriber.failed_rate or 0.0 for subscriber in reading.rated_subscribers)
     cells = {
         "name": depth.name,
         "group": f"{depth.group} (paused)" if depth.paused else depth.group or "(none yet)",
@@ -76,8 +80,10 @@ def _of_queue(reading: Reading) -> dict[str, str]:
         "in work": number(depth.in_work),
         "oldest": "" if depth.oldest is None else age(depth.oldest),
         "consumers": number(depth.consumers),
-        "done /s": _rate(sum(one.handled_rate or 0.0 for one in reading.rated)) if reading.rated else "",
-        "failed /s": _rate(failed) if failed else "",
+        "done /s": _format_rate(sum(subscriber.handled_rate or 0.0 for subscriber in reading.rated_subscribers))
+        if reading.rated_subscribers
+        else "",
+        "failed /s": _format_rate(failed_rate) if failed_rate else "",
         "state": "" if reading.diagnosis is None else reading.diagnosis.state,
     }
     if depth.refused_name:
@@ -87,22 +93,22 @@ def _of_queue(reading: Reading) -> dict[str, str]:
     if depth.log is not None and depth.log.rows_to_copy:
         cells["waiting"] = counted(depth.log.rows_to_copy, "row")
     elif depth.log is not None and depth.log.behind is not None:
-        cells["waiting"] = f"{size(depth.log.behind)} of log"
+        cells["waiting"] = f"{format_size(depth.log.behind)} of log"
     return cells
 
 
-def _rate(per_second: float) -> str:
+def _format_rate(per_second: float) -> str:
     return f"{per_second:.1f}" if 0 < per_second < 10 else f"{per_second:,.0f}"
 
 
-def show_processes(processes: Processes) -> None:
+def show_processes(processes: ProcessReports) -> None:
     """Print the processes, if any are known."""
-    rows = [_of_process(name, report) for name, reports in processes.reports.items() for report in reports]
-    rows += [_of_process("", one.report) | {"busy": "", "state": "silent"} for one in processes.silent]
-    _show("Processes", rows)
+    rows = [_process_row(name, report) for name, reports in processes.reports.items() for report in reports]
+    rows += [_process_row("", process.report) | {"busy": "", "state": "silent"} for process in processes.silent]
+    _show_table("Processes", rows)
 
 
-def _of_process(address: str, report: Report) -> dict[str, str]:
+def _process_row(address: str, report: Report) -> dict[str, str]:
     activity = report.activity
     return {
         "host": activity.host or address,
@@ -116,14 +122,14 @@ def _of_process(address: str, report: Report) -> dict[str, str]:
     }
 
 
-def _show(heading: str, rows: Sequence[Mapping[str, str]]) -> None:
+def _show_table(heading: str, rows: Sequence[Mapping[str, str]]) -> None:
     """Print a table without its empty columns."""
     if not rows:
         return
     columns = [column for column in rows[0] if any(row[column] for row in rows)]
-    shown = table(*columns, right=[column for column in columns if column not in _TEXTS])
-    shown.keeps_columns = True
+    output = table(*columns, right=[column for column in columns if column not in _TEXT_COLUMNS])
+    output.keeps_columns = True
     for row in rows:
-        shown.add_row(*(row[column] for column in columns))
+        output.add_row(*(row[column] for column in columns))
     say(heading, "bold")
-    console().print(shown)
+    console().print(output)

@@ -23,12 +23,12 @@ from streamfw.util.printable import one_line
 class FittingTable(Table):
     """A table of text, which escapes control characters."""
 
-    keeps_columns = False
+    keeps_columns = False  # if it is too wide, let words overflow instead of printing a paragraph per row
 
     def add_row(self, *cells: RenderableType | None, style: StyleType | None = None, end_section: bool = False) -> None:
-        """See `Table.add_row`."""
-        safe = (Text(one_line(one)) if isinstance(one, str) else one for one in cells)
-        super().add_row(*safe, style=style, end_section=end_section)
+        """Add a row like `Table.add_row`. A string is escaped to one line, and never read as markup."""
+        escaped = (Text(one_line(cell)) if isinstance(cell, str) else cell for cell in cells)
+        super().add_row(*escaped, style=style, end_section=end_section)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         title = self.title
@@ -38,26 +38,26 @@ class FittingTable(Table):
         if self._fit(options.max_width):
             yield from super().__rich_console__(console, options)
         elif self.keeps_columns and (widths := self._tight_widths(options.max_width)):
-            yield from self._tight_table(widths, options.max_width)
+            yield from self._render_tight(widths, options.max_width)
         else:
-            yield from self._paragraphs(options.max_width)
+            yield from self._render_paragraphs(options.max_width)
         self.title = title
 
     def _fit(self, width: int) -> bool:
         """Narrow the columns if that is needed. Return False if it would break a word."""
         texts = ["\n".join(map(str, (column.header, *column.cells))) for column in self.columns]
         widths = [max(map(cell_len, text.split("\n"))) for text in texts]
-        if sum(widths) + 3 * len(widths) - 1 <= width:
+        if sum(widths) + 3 * len(widths) - 1 <= width:  # with the usual padding, three characters part two columns
             return True
-        room = width - 2 * len(widths) - 1
-        least = [max(map(cell_len, text.split()), default=0) for text in texts]
-        if sum(least) > room:
+        available = width - 2 * len(widths) - 1  # with less padding, two do
+        longest_words = [max(map(cell_len, text.split()), default=0) for text in texts]
+        if sum(longest_words) > available:
             return False
 
-        widths = [min(one, room) for one in widths]
-        while sum(widths) > room:
-            loosest = max(range(len(widths)), key=lambda index: widths[index] - least[index])
-            widths[loosest] -= 1
+        widths = [min(column_width, available) for column_width in widths]
+        while sum(widths) > available:
+            most_slack = max(range(len(widths)), key=lambda index: widths[index] - longest_words[index])
+            widths[most_slack] -= 1
         self.padding = (0, 1, 0, 0)
         for column, fitted in zip(self.columns, widths, strict=True):
             column.width = fitted
@@ -66,27 +66,29 @@ class FittingTable(Table):
     def _tight_widths(self, width: int) -> list[int] | None:
         """Return widths at which only the words of texts are too long. None if even numbers and headers do not fit."""
         words = [" ".join(map(str, (column.header, *column.cells))).split() for column in self.columns]
-        widths = [max(map(cell_len, some)) for some in words]
-        texts = [index for index, column in enumerate(self.columns) if column.justify == "left"]
+        widths = [max(map(cell_len, column_words)) for column_words in words]
+        text_columns = [index for index, column in enumerate(self.columns) if column.justify == "left"]
         while sum(widths) + len(widths) > width:
-            loose = [index for index in texts if widths[index] > len(str(self.columns[index].header))]
-            if not loose:
+            shrinkable = [index for index in text_columns if widths[index] > len(str(self.columns[index].header))]
+            if not shrinkable:
                 return None
-            widths[max(loose, key=widths.__getitem__)] -= 1
+            widths[max(shrinkable, key=widths.__getitem__)] -= 1
         return widths
 
-    def _tight_table(self, widths: Sequence[int], width: int) -> Iterator[Text]:
+    def _render_tight(self, widths: Sequence[int], width: int) -> Iterator[Text]:
+        """Yield the table with one space between its columns, which have these `widths`."""
         yield Text()
-        yield Text("\n".join(self._lines([column.header for column in self.columns], widths, width)), style="bold")
+        yield Text("\n".join(self._row_lines([column.header for column in self.columns], widths, width)), style="bold")
         yield Text(" " + "-" * (sum(widths) + len(widths) - 1))
         for row in zip(*(column.cells for column in self.columns), strict=True):
-            yield Text("\n".join(self._lines(row, widths, width)))
+            yield Text("\n".join(self._row_lines(row, widths, width)))
         yield Text()
 
-    def _lines(self, row: Sequence[object], widths: Sequence[int], width: int) -> Iterator[str]:
+    def _row_lines(self, row: Sequence[object], widths: Sequence[int], width: int) -> Iterator[str]:
+        """Yield the lines of a row. After a word that runs into the next column, the row continues on a new line."""
         wrapped = [
-            wrap(str(cell), room, break_long_words=False, break_on_hyphens=False)
-            for cell, room in zip(row, widths, strict=True)
+            wrap(str(cell), column_width, break_long_words=False, break_on_hyphens=False)
+            for cell, column_width in zip(row, widths, strict=True)
         ]
         for parts in zip_longest(*wrapped, fillvalue=""):
             line = ""
@@ -101,16 +103,17 @@ class FittingTable(Table):
                 line += " " * (start - cell_len(line)) + text
             yield line
 
-    def _paragraphs(self, width: int) -> Iterator[Text]:
+    def _render_paragraphs(self, width: int) -> Iterator[Text]:
+        """Yield each row as a paragraph: its first cell as a heading, then the others as ``header: value``."""
         labels = [f"{column.header}: " if column.header else "" for column in self.columns]
         for row in zip(*(column.cells for column in self.columns), strict=True):
             yield Text(f"\n {labels[0]}{row[0]}", style="bold")
             line = ""
             for label, value in zip(labels[1:], map(str, row[1:]), strict=True):
-                fact = f"   {label}{value}" if value else ""
-                if line and cell_len(line + fact) > width:
+                labelled = f"   {label}{value}" if value else ""
+                if line and cell_len(line + labelled) > width:
                     yield Text(line)
                     line = ""
-                line += fact
+                line += labelled
             yield Text(line)
         yield Text()

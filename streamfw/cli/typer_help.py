@@ -1,4 +1,10 @@
-"""Typer programs whose help shows no type beside flags, and whose commands get their group's options and no NaN."""
+"""`Program`, the `typer.Typer` that all commands use, with corrections of Typer's behaviour.
+
+- The help shows no type beside a flag.
+- An option of a group, as in ``streamfw dlq --broker URL list``, is passed on to its command.
+- NaN is refused as a number.
+- Usage errors show no passwords.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,10 @@ def _without_flag_types(parameters: list[Any]) -> list[Any]:
 
 @contextmanager
 def _safe_usage_errors() -> Generator[None, None, None]:
-    """The parser quotes words that it does not expect, such as a URL without ``--broker``."""
+    """Remove passwords and control characters from usage errors.
+
+    The parser quotes words that it does not expect, such as a URL without ``--broker``.
+    """
     try:
         yield
     except Exception as error:  # typer has its own copy of click's classes in some versions
@@ -36,7 +45,7 @@ def _safe_usage_errors() -> Generator[None, None, None]:
 
 
 def _restore_help(argument: TyperArgument, function: Callable[..., Any]) -> None:
-    """With today's click, an older typer loses the help of an argument."""
+    """Set the help of an argument from its annotation. With today's click, an older typer loses it."""
     hint = get_type_hints(function, include_extras=True).get(argument.name or "")
     for marker in getattr(hint, "__metadata__", ()):
         if isinstance(marker, ArgumentInfo):
@@ -58,6 +67,7 @@ class _Command(TyperCommand):
         return _without_flag_types(super().get_params(ctx))
 
     def invoke(self, ctx: Any) -> Any:
+        """Copy the options of the group into this command's, refuse NaN, and run the command."""
         for name, value in ctx.parent.params.items() if ctx.parent else ():
             if value is None or value is False:
                 continue
@@ -89,5 +99,5 @@ class Program(typer.Typer):
         super().__init__(cls=_Group, pretty_exceptions_enable=False, **options)
 
     def command(self, name: str | None = None, **options: Any) -> Callable[[F], F]:
-        """See `typer.Typer.command`."""
+        """Register a command like `typer.Typer.command`, with the corrections of this module."""
         return super().command(name, cls=_Command, **options)

@@ -25,12 +25,12 @@ import msgspec
 
 from streamfw.errors import CodecUnavailable, DecodeError
 from streamfw.message import Tombstone
-from streamfw.util.lazy_text import is_lazy_text, text_of
+from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 
 from . import pydantic_bodies
 from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
-from .twice import encoded_twice
+from .twice import double_encoding_hint
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
 
@@ -66,7 +66,7 @@ class KeyedDecoder:
 def without_bom(error: Exception, decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
     """Decode JSON again without its UTF-8 BOM, after `decode` has raised `error`. Raises `error` for any other body.
 
-    Looking only after a failure costs other bodies nothing.
+    Checking only after a failure costs other bodies nothing.
     """
     if not (isinstance(body, bytes) and body.startswith(BOM_UTF8) and "JSON" in f"{type(error).__name__} {error}"):
         raise error
@@ -87,14 +87,14 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
         return CodecUnavailable(str(error))
     if isinstance(body, Tombstone):
         return DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
-    text = pydantic_bodies.complaint(error)
-    is_no_json = (type(error) is msgspec.DecodeError and "MessagePack" not in text) or text.startswith("Invalid JSON")
+    text = pydantic_bodies.describe_decode_error(error)
+    is_not_json = (type(error) is msgspec.DecodeError and "MessagePack" not in text) or text.startswith("Invalid JSON")
     if framing := framing_of(body):
         text = (
             f"it seems to have the framing of {framing}, and needs a codec for that schema "
             f"(docs/how-to/avro.md): {text}"
         )
-    elif is_no_json and bytes(body[:1]) not in b'{["':
+    elif is_not_json and bytes(body[:1]) not in b'{["':
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
         text += '; fields are written {"name": "value"}'
     elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
@@ -104,7 +104,7 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
     elif re.fullmatch(r"Expected `object( \| null)?`, got `array`", text):
         text += "; a list is published as one message: for one message per element, use publish_many"
     else:
-        text += encoded_twice(text, body)
+        text += double_encoding_hint(text, body)
     return DecodeError(f"the body cannot be decoded: {text}"[:1024])
 
 
@@ -120,13 +120,13 @@ class JsonCodec:
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
         if annotation is bytes:
             return bytes
-        found = pydantic_bodies.find(annotation)
-        if found is not None and not found.ours:
+        parts = pydantic_bodies.find_pydantic_parts(annotation)
+        if parts is not None and not parts.msgspec_parts:
             return pydantic_bodies.json_decoder(annotation)
-        return _decoder(msgspec.json.Decoder, annotation, found, "JSON")
+        return _msgspec_decoder(msgspec.json.Decoder, annotation, parts, "JSON")
 
     def encode(self, value: Any) -> bytes:
-        return _json[value.__class__](value)
+        return _json_encoders[value.__class__](value)
 
 
 class MsgpackCodec:
@@ -141,15 +141,15 @@ class MsgpackCodec:
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
         if annotation is bytes:
             return bytes
-        found = pydantic_bodies.find(annotation)
-        if found is not None and not found.ours:
+        parts = pydantic_bodies.find_pydantic_parts(annotation)
+        if parts is not None and not parts.msgspec_parts:
             decode = msgspec.msgpack.Decoder().decode
             validate = pydantic_bodies.lenient_validator(annotation)
             return lambda body: validate(decode(body))
-        return _decoder(msgspec.msgpack.Decoder, annotation, found, "MessagePack")
+        return _msgspec_decoder(msgspec.msgpack.Decoder, annotation, parts, "MessagePack")
 
     def encode(self, value: Any) -> bytes:
-        return _msgpack[value.__class__](value)
+        return _msgpack_encoders[value.__class__](value)
 
 
 class RawCodec:
@@ -168,107 +168,119 @@ class RawCodec:
         return bytes(value)
 
 
-def _decoder(
-    make: Callable[..., Any], annotation: Any, found: pydantic_bodies.Found | None, form: str
+def _msgspec_decoder(
+    decoder_class: Callable[..., Any], annotation: Any, parts: pydantic_bodies.AnnotationParts | None, format_name: str
 ) -> Callable[[bytes], Any]:
-    """Return a decoder of msgspec. `found` are the parts that pydantic validates."""
+    """Return the decode function of a new msgspec decoder. `parts`: those that pydantic validates, if there are any."""
     # Also without freezegun, because msgspec remembers the annotations of a class as it first saw them.
-    decoder = make(annotation, dec_hook=decode_date if found is None else pydantic_bodies.validate_part(found))
-    _refuse_strangers(annotation, form, () if found is None else found.types)
+    decoder = decoder_class(
+        annotation, dec_hook=decode_date if parts is None else pydantic_bodies.pydantic_dec_hook(parts)
+    )
+    _refuse_unsupported_types(annotation, format_name, () if parts is None else parts.pydantic_types)
     decode: Callable[[bytes], Any] = decoder.decode
     return decode
 
 
-def encoding_mistake(codec: Codec, kinds: Sequence[Any]) -> str | None:
+def encoding_mistake(codec: Codec, types: Sequence[Any]) -> str | None:
     """Return why this codec cannot encode values of these types, or None. Foreign codecs are not checked."""
     if isinstance(codec, RawCodec):
-        kinds = [kind for kind in kinds if kind not in (Any, bytes, bytearray, memoryview, type(None))]
-        return f"a raw body is bytes, not {kinds[0]!r}" if kinds else None
+        types = [cls for cls in types if cls not in (Any, bytes, bytearray, memoryview, type(None))]
+        return f"a raw body is bytes, not {types[0]!r}" if types else None
     if not isinstance(codec, JsonCodec | MsgpackCodec):
         return None
-    for kind in kinds:
+    for cls in types:
         try:
-            if pydantic_bodies.find(kind) is None:
-                _refuse_strangers(kind, "JSON" if isinstance(codec, JsonCodec) else "MessagePack")
+            if pydantic_bodies.find_pydantic_parts(cls) is None:
+                _refuse_unsupported_types(cls, "JSON" if isinstance(codec, JsonCodec) else "MessagePack")
         except TypeError as error:
             return str(error)
     return None
 
 
-def _refuse_strangers(annotation: Any, form: str, known: Collection[Any] = ()) -> None:
-    """Raise `TypeError` if `annotation` contains a type that no body can become. A hook creates those in `known`."""
-    if strangers := [kind for kind in _strangers(annotation) if kind not in known and not is_date_class(kind)]:
-        names = ", ".join(getattr(kind, "__qualname__", repr(kind)) for kind in strangers)
-        raise TypeError(f"{form} has nothing that becomes {names}")
+def _refuse_unsupported_types(annotation: Any, format_name: str, handled_by_hook: Collection[Any] = ()) -> None:
+    """Raise `TypeError` if `annotation` contains a type that no body can become.
+
+    A hook creates those in `handled_by_hook`.
+    """
+    if unsupported := [
+        cls for cls in _custom_types(annotation) if cls not in handled_by_hook and not is_date_class(cls)
+    ]:
+        names = ", ".join(getattr(cls, "__qualname__", repr(cls)) for cls in unsupported)
+        raise TypeError(f"{format_name} has nothing that becomes {names}")
 
 
-def _strangers(annotation: Any) -> list[Any]:
+def _custom_types(annotation: Any) -> list[Any]:
     """Return the types in `annotation` that msgspec leaves to a hook. Without a hook it would refuse every body, so the
     build reports it. Usually a marker such as `State` is missing."""
     from msgspec import inspect
 
-    found: list[Any] = []
-    ahead: list[Any] = [inspect.type_info(annotation)]
+    custom_types: list[Any] = []
+    pending: list[Any] = [inspect.type_info(annotation)]
     seen: set[int] = set()
-    while ahead:
-        info = ahead.pop()
+    while pending:
+        info = pending.pop()
         if isinstance(info, inspect.CustomType):
-            found.append(info.cls)
+            custom_types.append(info.cls)
         if not isinstance(info, inspect.Type | inspect.Field) or id(info) in seen:
             continue
         seen.add(id(info))
         for name in info.__struct_fields__:
             value = getattr(info, name)
-            ahead.extend(value if isinstance(value, tuple) else (value,))
-    return found
+            pending.extend(value if isinstance(value, tuple) else (value,))
+    return custom_types
 
 
-def _as_it_is(body: bytes) -> bytes:
+def _unchanged(body: bytes) -> bytes:
     return body
 
 
-class _Encoders(dict[type, Callable[[Any], bytes]]):
-    """The encoder per class, chosen for its first value."""
+class _EncoderCache(dict[type, Callable[[Any], bytes]]):
+    """The encoder for each class of values, chosen when its first value is encoded.
 
-    def __init__(self, encode: Callable[[Any], bytes], by_pydantic: Callable[[type], Callable[[Any], bytes]]) -> None:
+    `encode` is msgspec's encoder. `make_pydantic_encoder` makes the encoder for a class that only pydantic can encode.
+    """
+
+    def __init__(
+        self, encode: Callable[[Any], bytes], make_pydantic_encoder: Callable[[type], Callable[[Any], bytes]]
+    ) -> None:
         self._encode = encode
-        self._by_pydantic = by_pydantic
+        self._make_pydantic_encoder = make_pydantic_encoder
 
-    def __missing__(self, kind: type) -> Callable[[Any], bytes]:
+    def __missing__(self, cls: type) -> Callable[[Any], bytes]:
         encode: Callable[[Any], bytes]
-        if issubclass(kind, bytes):
-            encode = bytes if kind is bytes else _as_it_is  # a tombstone is recognised by identity
-        elif (found := pydantic_bodies.find(kind)) is None or found.ours:
+        if issubclass(cls, bytes):
+            encode = bytes if cls is bytes else _unchanged  # a tombstone is recognised by identity
+        elif (parts := pydantic_bodies.find_pydantic_parts(cls)) is None or parts.msgspec_parts:
             encode = self._encode
         else:
-            encode = self._by_pydantic(kind)
-        if len(self) < _CLASSES:
-            self[kind] = encode
+            encode = self._make_pydantic_encoder(cls)
+        if len(self) < _MAX_CACHED_CLASSES:
+            self[cls] = encode
         return encode
 
 
-_CLASSES: Final = 1000  # their encoders are kept; more means a class per message
+_MAX_CACHED_CLASSES: Final = 1000  # more means that the program makes a class per message
 
 
-def _exact(text: str) -> str:
+def _plain_str(text: str) -> str:
     """Return a subclass of `str`, such as Django's ``SafeString``, as the text itself. msgspec refuses subclasses."""
     return str.__str__(text)
 
 
-def _inside_json(value: Any) -> Any:
-    """Encode a value inside another one that msgspec does not know. It may be one of pydantic."""
+def _json_enc_hook(value: Any) -> Any:
+    """Convert a nested value that msgspec cannot encode: a subclass of `str`, a fake date, lazy text, or pydantic's."""
     if isinstance(value, str):
-        return _exact(value)
+        return _plain_str(value)
     if (date := real_date(value)) is not None:
         return date
-    encode = _json[type(value)]
+    encode = _json_encoders[type(value)]
     if encode is _encode_json:
-        return text_of(value)
+        return translate_lazy_text(value)
     return msgspec.Raw(encode(value))
 
 
-def _by_msgpack(kind: type) -> Callable[[Any], bytes]:
-    dump = pydantic_bodies.dump_python(kind)
+def _pydantic_msgpack_encoder(cls: type) -> Callable[[Any], bytes]:
+    dump = pydantic_bodies.builtins_encoder(cls)
 
     def encode(value: Any) -> bytes:
         builtins = dump(value)
@@ -281,18 +293,23 @@ def _by_msgpack(kind: type) -> Callable[[Any], bytes]:
     return encode
 
 
-def _inside_msgpack(value: Any) -> Any:
+def _msgpack_enc_hook(value: Any) -> Any:
+    """Like `_json_enc_hook`, for MessagePack."""
     if isinstance(value, str):
-        return _exact(value)
+        return _plain_str(value)
     if is_lazy_text(value):
-        return text_of(value)
+        return translate_lazy_text(value)
     if (date := real_date(value)) is not None:
         return date
-    kind = type(value)
-    return msgspec.Raw(_msgpack[kind](value)) if pydantic_bodies.has_fields(kind) else pydantic_bodies.plain(value)
+    cls = type(value)
+    return (
+        msgspec.Raw(_msgpack_encoders[cls](value))
+        if pydantic_bodies.has_fields(cls)
+        else pydantic_bodies.to_jsonable(value)
+    )
 
 
-_encode_json = msgspec.json.Encoder(enc_hook=_inside_json).encode
-_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_inside_msgpack).encode
-_json = _Encoders(_encode_json, pydantic_bodies.dump_json)
-_msgpack = _Encoders(_encode_msgpack, _by_msgpack)
+_encode_json = msgspec.json.Encoder(enc_hook=_json_enc_hook).encode
+_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_msgpack_enc_hook).encode
+_json_encoders = _EncoderCache(_encode_json, pydantic_bodies.json_encoder)
+_msgpack_encoders = _EncoderCache(_encode_msgpack, _pydantic_msgpack_encoder)

@@ -1,5 +1,7 @@
-"""Dates under freezegun, which replaces `date` and `datetime` by subclasses in every module. msgspec knows only the
-real classes."""
+"""Encodes and decodes dates while a test has frozen the time with freezegun.
+
+freezegun replaces `date` and `datetime` in every module by subclasses, its fakes. msgspec knows only the real classes.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +10,19 @@ import datetime as dt
 import msgspec
 
 
-def _real_class(kind: type) -> type:
+def _real_class(cls: type) -> type:
     """Return the class that a fake of freezegun stands for, and any other class as it is."""
-    return kind.__mro__[1] if getattr(kind, "__module__", None) == "freezegun.api" else kind
+    return cls.__mro__[1] if getattr(cls, "__module__", None) == "freezegun.api" else cls
 
 
-def is_date_class(kind: type) -> bool:
+def is_date_class(cls: type) -> bool:
     """Return whether this is `date` or `datetime`, real or fake."""
-    return _real_class(kind) in (_real_class(dt.date), _real_class(dt.datetime))
+    return _real_class(cls) in (_real_class(dt.date), _real_class(dt.datetime))
 
 
-def current_class(kind: type) -> type:
+def current_class(cls: type) -> type:
     """Return the class that the name of a date class has now, real or fake, and any other class as it is."""
-    return getattr(dt, _real_class(kind).__name__) if is_date_class(kind) else kind
+    return getattr(dt, _real_class(cls).__name__) if is_date_class(cls) else cls
 
 
 def real_date(value: object) -> dt.date | None:
@@ -41,12 +43,12 @@ def encode_date(value: object) -> dt.date:
     return date
 
 
-def decode_date(kind: type, value: object) -> object:
+def decode_date(cls: type, value: object) -> object:
     """Decode a value whose annotation is a fake. It is a `dec_hook`, so msgspec refuses any other value that it
     returns unchanged."""
-    if not is_date_class(kind):
+    if not is_date_class(cls):
         return value
     try:
-        return msgspec.convert(value, _real_class(kind))
+        return msgspec.convert(value, _real_class(cls))
     except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from None  # msgspec adds the place
+        raise ValueError(str(error)) from None  # msgspec adds the path of the field

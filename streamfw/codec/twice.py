@@ -8,13 +8,13 @@ from typing import Final
 
 import msgspec
 
-_IS_TEXT: Final = re.compile(r"got `str`$|^Input should be (an object|a valid).* - at `\$`$")
-"""How msgspec and pydantic complain that the whole body is text."""
+_BODY_IS_TEXT_ERROR: Final = re.compile(r"got `str`$|^Input should be (an object|a valid).* - at `\$`$")
+"""Matches the errors by which msgspec and pydantic report that the whole body is text."""
 
 
-def encoded_twice(complaint: str, body: object) -> str:
-    """Return advice to append to a decoder's `complaint`, if the body is text that spells an object or a list."""
-    text = _text_in(body).strip() if _IS_TEXT.search(complaint) else ""
+def double_encoding_hint(error_text: str, body: object) -> str:
+    """Return advice to append to a decoder's error, if the body is text that spells an object or a list. Else ""."""
+    text = _decode_as_text(body).strip() if _BODY_IS_TEXT_ERROR.search(error_text) else ""
     if text.startswith(("{'", "[{'", "['")):
         return "; the payload seems to have gone through str(): give the value itself, because streamfw encodes it"
     if text[:1] + text[-1:] in ("{}", "[]"):
@@ -25,7 +25,7 @@ def encoded_twice(complaint: str, body: object) -> str:
     return ""
 
 
-def _text_in(body: object) -> str:
+def _decode_as_text(body: object) -> str:
     """Return the text that is the whole body in JSON or MessagePack, or an empty one."""
     if isinstance(body, bytes | bytearray | memoryview):
         for decode in (msgspec.json.decode, msgspec.msgpack.decode):

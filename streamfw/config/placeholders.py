@@ -8,14 +8,17 @@ from typing import Final
 
 import msgspec
 
-from .reading import PREFIX
+from .reading import ENV_PREFIX
 
 _PLACEHOLDER: Final = re.compile(r"\$\{[A-Za-z_][^{}]*\}|(^|:)\$[A-Z_][A-Z0-9_]*($|[@,])")
 """``${NAME}`` anywhere, or ``$NAME`` as a whole value or a whole password."""
 
 
 def placeholder_warnings(settings: object, *path: str) -> Iterator[str]:
-    """Yield a warning for each such value in the settings at `path`. None quotes its value, which may be a secret."""
+    """Yield a warning for each such value in the settings at `path`.
+
+    No warning quotes its value, which may be a secret.
+    """
     if isinstance(settings, msgspec.Struct):
         settings = msgspec.structs.asdict(settings)
     if isinstance(settings, Mapping):
@@ -24,5 +27,5 @@ def placeholder_warnings(settings: object, *path: str) -> Iterator[str]:
     elif isinstance(settings, str) and _PLACEHOLDER.search(settings):
         yield (
             f"{'.'.join(path)} seems to name a variable, but settings are not expanded, so that text itself is used: "
-            f"set {PREFIX}{'__'.join(path).upper()} to the whole value"
+            f"set {ENV_PREFIX}{'__'.join(path).upper()} to the whole value"
         )

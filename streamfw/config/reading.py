@@ -28,30 +28,30 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.errors import ConfigError
 from streamfw.util.conversions import exact_text
 
 from .brokers import is_secret, options_for
-from .conversion import converted
+from .conversion import convert_options
 from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
 
-PREFIX: Final = "STREAMFW_"
-CONFIG: Final = "STREAMFW_CONFIG"
-_OF_KUBERNETES: Final = re.compile(
+ENV_PREFIX: Final = "STREAMFW_"
+CONFIG_VARIABLE: Final = "STREAMFW_CONFIG"
+_KUBERNETES_VARIABLE: Final = re.compile(
     r"STREAMFW_(?P<service>\w+?_)??(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
 """Variables that Kubernetes sets in every pod for a service named ``streamfw``, or such as ``streamfw-dashboard``."""
 
 
-_URL_ELSEWHERE: Final = frozenset({"uri", "dsn", "urls", "ulr", "address", "host", "hosts", "server", "servers"})
+_FOREIGN_URL_KEYS: Final = frozenset({"uri", "dsn", "urls", "ulr", "address", "host", "hosts", "server", "servers"})
 """Names that other libraries have for the URL of a broker."""
 
-_IDENTITIES: Final = ("name", "group", "schema")
+_IDENTITY_OPTIONS: Final = ("name", "group", "schema")
 """Options that messages are stored under. Cleaning one would move a running service away from its messages."""
 
-_defaults: dict[str, Any] = {}
+_defaults: dict[str, Any] = {}  # set by `use_defaults`
 _defaults_origin = ""
 
 
@@ -65,12 +65,14 @@ def use_defaults(tree: Mapping[str, Any], origin: str) -> None:
     _defaults_origin = origin
 
 
-def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Return both, with tables merged. A value in `above` wins."""
-    tree = {name: _merged(value, {}) if isinstance(value, Mapping) else value for name, value in below.items()}
-    for name, value in above.items():
-        old = tree.get(name)
-        tree[name] = _merged(old, value) if isinstance(old, Mapping) and isinstance(value, Mapping) else value
+def _merge_trees(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return both, with tables merged. A value in `overrides` wins."""
+    tree = {name: _merge_trees(value, {}) if isinstance(value, Mapping) else value for name, value in base.items()}
+    for name, value in overrides.items():
+        existing = tree.get(name)
+        tree[name] = (
+            _merge_trees(existing, value) if isinstance(existing, Mapping) and isinstance(value, Mapping) else value
+        )
     return tree
 
 
@@ -80,7 +82,7 @@ def load(path: str | Path | None = None, environ: Mapping[str, str] | None = Non
     Raises a `ConfigError` for the first mistake.
     """
     settings, errors = read(path, environ)
-    errors += [_no_url(name) for name, table in settings.brokers.items() if not table.get("url")]
+    errors += [_missing_url_error(name) for name, table in settings.brokers.items() if not table.get("url")]
     if errors:
         raise errors[0]
     return settings
@@ -92,202 +94,221 @@ def read(
     """Like `load`, but return all mistakes, and the settings without them. A broker may lack its URL, because an
     argument may provide it."""
     environ = os.environ if environ is None else environ
-    named = path if path is not None else unwrapped(environ.get(CONFIG, "")) or None
-    reading = _Reading()
-    file = Path(exact_text(named) or "streamfw.toml")
-    with reading.collecting():
-        in_file = read_toml(file, required=named is not None)
-        reading.tree = _merged(_defaults, in_file)
-        reading.origins = dict.fromkeys(_with_url(_defaults), _defaults_origin)
-        reading.origins |= dict.fromkeys(_with_url(in_file), str(file))
-    _forget_other_kinds(reading.tree, environ)
+    named_file = path if path is not None else strip_quotes(environ.get(CONFIG_VARIABLE, "")) or None
+    reader = _ConfigReader()
+    file = Path(exact_text(named_file) or "streamfw.toml")
+    with reader.collecting_errors():
+        in_file = read_toml(file, required=named_file is not None)
+        reader.tree = _merge_trees(_defaults, in_file)
+        reader.origins = dict.fromkeys(_brokers_with_url(_defaults), _defaults_origin)
+        reader.origins |= dict.fromkeys(_brokers_with_url(in_file), str(file))
+    _drop_foreign_broker_options(reader.tree, environ)
     for key, value in sorted(environ.items()):
-        found = _OF_KUBERNETES.fullmatch(key)
-        if found and (not found["service"] or f"{PREFIX}{found['service']}SERVICE_HOST" in environ):
+        match = _KUBERNETES_VARIABLE.fullmatch(key)
+        if match and (not match["service"] or f"{ENV_PREFIX}{match['service']}SERVICE_HOST" in environ):
             continue
-        if key.startswith(PREFIX) and key != CONFIG:
-            with reading.collecting():
-                reading.put(key, value)
-    return reading.settings(), reading.errors
+        if key.startswith(ENV_PREFIX) and key != CONFIG_VARIABLE:
+            with reader.collecting_errors():
+                reader.set_variable(key, value)
+    return reader.build_settings(), reader.errors
 
 
 def read_options(
-    path: Path, kinds: Mapping[str, Any], brokers: Iterable[str], environ: Mapping[str, str]
+    path: Path, option_types: Mapping[str, Any], brokers: Iterable[str], environ: Mapping[str, str]
 ) -> tuple[dict[str, Any], list[ConfigError]]:
     """Read another file by the same rules, and return its valid options and its mistakes.
 
-    A Struct in `kinds` is a table. Each of `brokers` is a URL, or a table with one, and is returned as a table. All
-    variables in `environ` override the file. Raises `ConfigError` if it is unreadable.
+    A Struct in `option_types` is a table. Each of `brokers` is a URL, or a table with one, and is returned as a table.
+    All variables in `environ` override the file. Raises `ConfigError` if it is unreadable.
     """
-    reading = _Reading()
+    reader = _ConfigReader()
     options = {}
     tree = read_toml(path, required=True)
-    reading.tree = tree
-    urls = {f"{PREFIX}{name.upper()}": name for name in brokers}
-    for name in urls.values():
+    reader.tree = tree
+    brokers_by_variable = {f"{ENV_PREFIX}{name.upper()}": name for name in brokers}
+    for name in brokers_by_variable.values():
         tree[name] = tree[name] if isinstance(tree.get(name), dict) else {"url": tree.get(name)}
     for variable, value in sorted(environ.items()):
-        with reading.collecting():
-            reading.put(f"{variable}__URL" if variable in urls else variable, value)
-    for variable, name in urls.items():
+        with reader.collecting_errors():
+            reader.set_variable(f"{variable}__URL" if variable in brokers_by_variable else variable, value)
+    for variable, name in brokers_by_variable.items():
         options[name] = tree.pop(name)
         if not isinstance(options[name].get("url"), str):
-            reading.wrong(name, f'the URL is missing: write {name} = "..", or set {variable}')
-    for name, kind in kinds.items():
-        if isinstance(tree.get(name), dict) and hasattr(kind, "__struct_fields__"):
-            tree[name] = reading.converted(f"{name}.", tree[name], _fields(kind), _fields(kind))
-    return options | reading.converted("", tree, kinds, [*kinds, *options]), reading.errors
+            reader.record_error(name, f'the URL is missing: write {name} = "..", or set {variable}')
+    for name, option_type in option_types.items():
+        if isinstance(tree.get(name), dict) and hasattr(option_type, "__struct_fields__"):
+            tree[name] = reader.convert(f"{name}.", tree[name], _field_types(option_type), _field_types(option_type))
+    return options | reader.convert("", tree, option_types, [*option_types, *options]), reader.errors
 
 
-def _with_url(tree: Mapping[str, Any]) -> list[str]:
+def _brokers_with_url(tree: Mapping[str, Any]) -> list[str]:
     """Return the names of the brokers that have a URL in `tree`."""
     brokers: Any = tree.get("brokers")
     tables: Mapping[str, Any] = brokers if isinstance(brokers, Mapping) else {}
     return [name for name, table in tables.items() if isinstance(table, Mapping) and "url" in table]
 
 
-def _forget_other_kinds(tree: dict[str, Any], environ: Mapping[str, str]) -> None:
-    """Drop the file's options of a broker if the environment names another kind of broker."""
+def _drop_foreign_broker_options(tree: dict[str, Any], environ: Mapping[str, str]) -> None:
+    """Drop the file's options of a broker if the environment names another type of broker."""
     brokers: Any = tree.get("brokers")
     for name, table in list(brokers.items()) if isinstance(brokers, dict) else ():
-        url = environ.get(f"{PREFIX}BROKERS__{name.upper()}__URL")
+        url = environ.get(f"{ENV_PREFIX}BROKERS__{name.upper()}__URL")
         if url is not None and isinstance(table, dict):
             brokers[name] = {"url": url, **options_for(url, table)}
 
 
-def _from_environment(variable: str, option: str, value: str) -> str:
+def _clean_env_value(variable: str, option: str, value: str) -> str:
     """Return a value without the quotes, spaces and carriage return that a file of variables may leave in it."""
     if is_secret(option):  # quotes and spaces may belong to it
         return value.rstrip("\r\n")
-    if option in _IDENTITIES and value != unwrapped(value):
+    if option in _IDENTITY_OPTIONS and value != strip_quotes(value):
         raise ConfigError(
             variable,
-            f"{value!r} has quotes, spaces or a line end around it, and is another {option} than {unwrapped(value)!r}; "
+            f"{value!r} has quotes, spaces or a line end around it, and is another {option} than "
+            f"{strip_quotes(value)!r}; "
             "remove them, or write it into streamfw.toml if messages are stored under it already",
         )
-    return unwrapped(value)
+    return strip_quotes(value)
 
 
-class _Reading:
-    """The file and the environment as one tree, with the variables that set each value, and the mistakes."""
+class _ConfigReader:
+    """Merges the file and the environment into one tree, converts that to settings, and collects the mistakes."""
 
     def __init__(self) -> None:
         self.tree: dict[str, Any] = {}
-        self.variables: dict[str, str] = {}  # path to the variable that set it
-        self.origins: dict[str, str] = {}  # name of a broker to the file that has its URL
+        self.variables: dict[str, str] = {}  # dotted path of an option -> the variable that set it
+        self.origins: dict[str, str] = {}  # name of a broker -> the file that has its URL
         self.errors: list[ConfigError] = []
 
     @contextmanager
-    def collecting(self) -> Iterator[None]:
+    def collecting_errors(self) -> Iterator[None]:
         try:
             yield
         except ConfigError as error:
             self.errors.append(error)
 
-    def wrong(self, path: str, message: str) -> None:
-        below = (name for at, name in self.variables.items() if at.startswith(f"{path}."))
-        variable = self.variables.get(path) or next(below, None)
+    def record_error(self, path: str, message: str) -> None:
+        """Record a mistake at `path`, with the variable that has set that value or one below it."""
+        variables_below = (variable for set_path, variable in self.variables.items() if set_path.startswith(f"{path}."))
+        variable = self.variables.get(path) or next(variables_below, None)
         self.errors.append(ConfigError(path, f"{message} (set by {variable})" if variable else message))
 
-    def put(self, variable: str, value: str) -> None:
-        parts = variable[len(PREFIX) :].lower().split("__")
+    def set_variable(self, variable: str, value: str) -> None:
+        """Store the value of an environment variable in the tree. ``__`` separates the parts of its path."""
+        parts = variable[len(ENV_PREFIX) :].lower().split("__")
         *parents, last = parts
         if not all(parts):
             raise ConfigError(variable, "an empty name between underscores")
         tree = self.tree
         for parent in parents:
-            below = tree.setdefault(parent, {})
-            if not isinstance(below, dict):
+            subtree = tree.setdefault(parent, {})
+            if not isinstance(subtree, dict):
                 raise ConfigError(variable, f"{parent!r} has a value already, so it is not a table")
-            tree = below
+            tree = subtree
         if isinstance(tree.get(last), dict):
             raise ConfigError(variable, f"{'.'.join(parts)} is a table; name what is in it: {variable}__...")
-        tree[last] = _from_environment(variable, last, value)
+        tree[last] = _clean_env_value(variable, last, value)
         self.variables[".".join(parts)] = variable
 
-    def settings(self) -> Settings:
-        kinds = _fields(Settings)
-        plain = {name: value for name, value in self.tree.items() if name not in ("brokers", "subscribers")}
+    def build_settings(self) -> Settings:
+        """Return the settings that the tree describes, without its wrong values. Their mistakes go to `errors`."""
+        option_types = _field_types(Settings)
+        top_level = {name: value for name, value in self.tree.items() if name not in ("brokers", "subscribers")}
         for name in ("url", "broker", "broker_url"):
-            if isinstance(plain.get(name), str):
-                del plain[name]
-                self.misplaced(name, "brokers.default", "url")
-        if isinstance(plain.get("store"), dict):
-            del plain["store"]
-            self.wrong("store", 'is the name of a broker, not a table: write store = "db", and its URL in [brokers.db]')
-        settings = Settings(**self.converted("", plain, {n: k for n, k in kinds.items() if n in plain}, kinds))
-        for name, table in self.tables("brokers"):
+            if isinstance(top_level.get(name), str):
+                del top_level[name]
+                self.record_misplaced(name, "brokers.default", "url")
+        if isinstance(top_level.get("store"), dict):
+            del top_level["store"]
+            self.record_error(
+                "store", 'is the name of a broker, not a table: write store = "db", and its URL in [brokers.db]'
+            )
+        settings = Settings(
+            **self.convert(
+                "",
+                top_level,
+                {option: option_type for option, option_type in option_types.items() if option in top_level},
+                option_types,
+            )
+        )
+        for name, table in self.subtables("brokers"):
             url = table.get("url", "")
             if table.pop("store", None) is not None:
-                how = "set STREAMFW_STORE, or write store = .. above the first [table] of the file"
-                self.wrong(f"brokers.{name}.store", f"is a setting of the app: {how}")
-            misspelt = [key for key in table if key in _URL_ELSEWHERE] if not url else []
+                advice = "set STREAMFW_STORE, or write store = .. above the first [table] of the file"
+                self.record_error(f"brokers.{name}.store", f"is a setting of the app: {advice}")
+            misspelt = [key for key in table if key in _FOREIGN_URL_KEYS] if not url else []
             if misspelt:
-                self.wrong(f"brokers.{name}.{misspelt[0]}", "unknown option; did you mean 'url'?")
+                self.record_error(f"brokers.{name}.{misspelt[0]}", "unknown option; did you mean 'url'?")
             elif isinstance(url, str):
                 table = BrokerTable(table)
                 settings.brokers[name] = table
                 table.origin = self.variables.get(f"brokers.{name}.url") or self.origins.get(name, table.origin)
             else:
-                self.wrong(f"brokers.{name}.url", f"is text, not {type(url).__name__}")
-        for name, table in self.tables("subscribers"):
-            kinds = _fields(SubscriberSettings)
+                self.record_error(f"brokers.{name}.url", f"is text, not {type(url).__name__}")
+        for name, table in self.subtables("subscribers"):
+            option_types = _field_types(SubscriberSettings)
             settings.subscribers[name] = SubscriberSettings(
-                **self.converted(f"subscribers.{name}.", table, kinds, kinds)
+                **self.convert(f"subscribers.{name}.", table, option_types, option_types)
             )
         self.check_ranges(settings)
         return settings
 
-    def tables(self, name: str) -> Iterable[tuple[str, dict[str, Any]]]:
+    def subtables(self, name: str) -> Iterable[tuple[str, dict[str, Any]]]:
+        """Yield the name and content of each table in ``[brokers]`` or ``[subscribers]``.
+
+        Any other value is a mistake.
+        """
         tables = self.tree.get(name, {})
         if not isinstance(tables, dict):
-            self.wrong(name, f"is a table of tables, [{name}.<name>]")
+            self.record_error(name, f"is a table of tables, [{name}.<name>]")
             return
         for key, table in tables.items():
             if isinstance(table, dict):
                 yield key, table
-            elif name == "subscribers" and key in _fields(SubscriberSettings):
-                self.misplaced(f"{name}.{key}", "subscribers.HANDLER", key)
-            elif name == "brokers" and key in _URL_ELSEWHERE:
-                self.misplaced(f"{name}.{key}", "brokers.default", "url")
+            elif name == "subscribers" and key in _field_types(SubscriberSettings):
+                self.record_misplaced(f"{name}.{key}", "subscribers.HANDLER", key)
+            elif name == "brokers" and key in _FOREIGN_URL_KEYS:
+                self.record_misplaced(f"{name}.{key}", "brokers.default", "url")
             elif name == "brokers" and (key.endswith("url") or "://" not in str(table)):
-                self.misplaced(f"{name}.{key}", "brokers.default", key)
+                self.record_misplaced(f"{name}.{key}", "brokers.default", key)
             elif name == "brokers" and f"{name}.{key}" in self.variables:
-                self.misplaced(f"{name}.{key}", f"brokers.{key}", "url")
+                self.record_misplaced(f"{name}.{key}", f"brokers.{key}", "url")
             else:
-                self.wrong(f"{name}.{key}", f"is a table, [{name}.{key}]")
+                self.record_error(f"{name}.{key}", f"is a table, [{name}.{key}]")
 
-    def misplaced(self, path: str, table: str, option: str) -> None:
-        """Note that the value at `path` is meant to be `option` in `table`."""
+    def record_misplaced(self, path: str, table: str, option: str) -> None:
+        """Record that the value at `path` is meant to be `option` in `table`."""
         if path in self.variables:
-            self.wrong(path, f"name the variable {PREFIX}{table.replace('.', '__').upper()}__{option.upper()}")
+            self.record_error(
+                path, f"name the variable {ENV_PREFIX}{table.replace('.', '__').upper()}__{option.upper()}"
+            )
         else:
-            self.wrong(path, f"is in the wrong place: write {option} = .. below the line [{table}]")
+            self.record_error(path, f"is in the wrong place: write {option} = .. below the line [{table}]")
 
-    def converted(
-        self, prefix: str, table: Mapping[str, Any], kinds: Mapping[str, Any], known: Iterable[str]
+    def convert(
+        self, prefix: str, table: Mapping[str, Any], option_types: Mapping[str, Any], known_names: Iterable[str]
     ) -> dict[str, Any]:
-        values, mistakes = converted(prefix, table, kinds, known)
+        values, mistakes = convert_options(prefix, table, option_types, known_names)
         for path, message in mistakes:
-            self.wrong(path, message)
+            self.record_error(path, message)
         return values
 
     def check_ranges(self, settings: Settings) -> None:
         if not settings.name:
-            self.wrong("name", "the name of an app is not empty")
+            self.record_error("name", "the name of an app is not empty")
         for path in ("threads", "processes"):
-            if (most := getattr(settings, path)) is not None and most < 1:
-                self.wrong(path, f"{most} is below 1")
+            if (count := getattr(settings, path)) is not None and count < 1:
+                self.record_error(path, f"{count} is below 1")
         for path in ("drain_timeout", "stall_timeout", "wait", "watchdog"):
             value = getattr(settings, path)
             if value is not None and not 0 <= value < 10**9:
-                self.wrong(path, f"{value} is no number of seconds, zero or more")
+                self.record_error(path, f"{value} is no number of seconds, zero or more")
 
 
 @cache
-def _fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
-    return {field.name: field.type for field in msgspec.structs.fields(kind)}
+def _field_types(struct: type[msgspec.Struct]) -> Mapping[str, Any]:
+    return {field.name: field.type for field in msgspec.structs.fields(struct)}
 
 
-def _no_url(name: str) -> ConfigError:
+def _missing_url_error(name: str) -> ConfigError:
     return ConfigError(f"brokers.{name}.url", "the broker's URL is missing")

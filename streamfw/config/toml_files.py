@@ -8,31 +8,31 @@ from typing import Any, Final
 
 from streamfw.errors import ConfigError
 
-LARGEST: Final = 1024 * 1024  # bytes
-DEEPEST: Final = 32
+MAX_FILE_BYTES: Final = 1024 * 1024
+MAX_DEPTH: Final = 32
 # tomllib needs quadratic time and memory for the parts of a dotted key, so such a key is found before it runs.
-_PART: Final = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
-_DEEP_KEY: Final = rf"(?m)(?:^|[{{,])[ \t\[]*+(?:{_PART}[ \t]*+\.[ \t]*+){{{DEEPEST}}}"
+_KEY_PART: Final = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
+_DEEP_KEY: Final = rf"(?m)(?:^|[{{,])[ \t\[]*+(?:{_KEY_PART}[ \t]*+\.[ \t]*+){{{MAX_DEPTH}}}"
 
 
 def read_toml(path: Path, required: bool) -> dict[str, Any]:
     """Return the content of a file. Raises `ConfigError`, also for a missing one if it is `required`."""
     try:
         with path.open("rb") as file:
-            data = file.read(LARGEST + 1)
+            data = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
         if required:
             raise ConfigError(str(path), "there is no such configuration file") from None
         return {}
     except OSError as error:
         raise ConfigError(str(path), f"cannot be read: {error.strerror}") from error
-    if len(data) > LARGEST:
-        raise ConfigError(str(path), f"is larger than {LARGEST:,} bytes, the limit of a configuration file")
+    if len(data) > MAX_FILE_BYTES:
+        raise ConfigError(str(path), f"is larger than {MAX_FILE_BYTES:,} bytes, the limit of a configuration file")
     import tomllib
 
     try:
         text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-        if not re.search(_DEEP_KEY, text) and _depth(tree := tomllib.loads(text)) <= DEEPEST:
+        if not re.search(_DEEP_KEY, text) and _depth(tree := tomllib.loads(text)) <= MAX_DEPTH:
             return tree
     except RecursionError:
         pass
@@ -41,7 +41,7 @@ def read_toml(path: Path, required: bool) -> dict[str, Any]:
         raise ConfigError(str(path), f"is not TOML: line {line} is not UTF-8; save the file as UTF-8") from None
     except ValueError as error:
         raise ConfigError(str(path), f"is not TOML: {error}") from error
-    raise ConfigError(str(path), f"is nested more than {DEEPEST} levels deep, the limit of a configuration file")
+    raise ConfigError(str(path), f"is nested more than {MAX_DEPTH} levels deep, the limit of a configuration file")
 
 
 def _depth(value: object) -> int:

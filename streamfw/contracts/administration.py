@@ -1,4 +1,9 @@
-"""What a broker tells about its queues, for the command line and for programs: their status and their dead letters."""
+"""The contracts by which operators inspect and manage a broker's queues, from the command line or from programs.
+
+`Administration` gives the status of queues, their waiting messages and their `DeadLetters`. The other contracts are
+optional: `Retrying`, `Discarding`, `Pausing`, `MessageHistory` and `Details`. A back end implements them on its
+connection. A name is a queue or a topic, and a letter is a dead letter.
+"""
 
 from __future__ import annotations
 
@@ -43,13 +48,13 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     - `group`: empty for messages that wait for the first group of this name. Dead letters usually do.
     - `waiting`: messages that are due, including those behind an earlier message of their key. `delayed`: those whose
-      delay or pause has not ended.
+      delay, or delay before a retry, has not ended.
     - `in_work`: messages that consumers have taken and not settled.
     - `oldest`: the greatest age of a waiting message: the seconds since it became due. That is its publication, or the
-      end of its delay, of its pause, of an interrupted run or of an expired lease. 0: nothing waits.
+      end of its delay, of the delay before its retry, of an interrupted run or of an expired lease. 0: nothing waits.
     - `consumers`: open subscriptions, usually one per process and subscriber.
     - `unread`: seconds since the last sign of a consumer. In a database, a consumer gives one sign per minute.
-    - `paused`: whether no process handles its messages, until somebody resumes it.
+    - `paused`: whether no process handles its messages, until it is resumed.
     - `log`: for a group that reads the log of a database.
     - `crashed`, `crashes`: the id of the unfinished message that has seen the most crashes of its process, and the
       number of those crashes. `crashes` is 0 if the broker does not know, or if no message has seen two.
@@ -82,10 +87,10 @@ class DeadLetters(ABC):
 
     @abstractmethod
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """Put these letters (None: all) back to where they came from. Only the group that failed gets them, with
-        attempts at zero. Return their number. Letters with the same message id are told apart.
+        """Requeue these letters (None: all) where they came from. Only the group that failed gets them, with attempts
+        at zero. Return their number. Letters with the same message id are told apart.
 
-        Raises `NotPutBack` if some letters cannot be returned to their group alone. The others were put back.
+        Raises `NotPutBack` if some letters cannot be returned to their group alone. The others were requeued.
         """
 
     @abstractmethod
@@ -103,24 +108,24 @@ class DeadLetters(ABC):
         A broker that can only `list` has to read all of them at once.
         """
         limit = LETTERS_PER_PAGE
-        seen = 0
+        yielded = 0
         while True:
             letters = await self.list(limit)
-            yield letters[seen:]
+            yield letters[yielded:]
             if len(letters) < limit:
                 return
-            seen = limit
+            yielded = limit
             limit *= 10
 
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
         """Like `list`, for the wanted letters. A broker overrides this if its pages are not in the order of `list`."""
-        found: builtins.list[Message] = []
+        wanted: builtins.list[Message] = []
         async with aclosing(self._pages()) as pages:
             async for page in pages:
-                found.extend(filter(is_wanted, page))
-                if len(found) >= limit:
+                wanted.extend(filter(is_wanted, page))
+                if len(wanted) >= limit:
                     break
-        return found[:limit]
+        return wanted[:limit]
 
 
 class Administration(Contract):
@@ -144,7 +149,8 @@ class Administration(Contract):
 
     def allow_estimates(self) -> None:
         """Let later calls of `queues` on this connection estimate `in_work` and `oldest` of long queues, if that is
-        cheaper. The dashboard does this, because it asks often, and ``status`` does it for a very large table."""
+        cheaper. The dashboard does this, because it polls often, and ``status`` does it for a very large table.
+        """
 
     @abstractmethod
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
@@ -174,7 +180,7 @@ class RetryingMessage(Message, gc=False, kw_only=True):
 
 
 class Retrying(Contract):
-    """For a connection: lists the messages that wait for a retry, and ends their pauses."""
+    """For a connection: lists the messages that wait for a retry, and ends their delays."""
 
     @abstractmethod
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
@@ -186,7 +192,7 @@ class Retrying(Contract):
 
 
 PORTION: Final = 1000
-"""The most messages that one step of a removal takes, so that it holds up nothing else."""
+"""The most messages that one step of a removal takes, so that it blocks nothing else for long."""
 
 
 class Removal(msgspec.Struct, frozen=True, kw_only=True):
@@ -234,7 +240,10 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         last_error: str,
         place: Mapping[str, str] | None = None,
     ) -> Headers:
-        """Return the headers of the dead letter of a message with so many `attempts`. `place`: its place in a log."""
+        """Return the headers of the dead letter of a message with so many `attempts`.
+
+        `place`: its position in a log.
+        """
         outcome = self.outcome(last_error)
         origin = subscription.name, subscription.group, attempts
         return dead_letter_headers(

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 from streamfw.errors import Unsupported
-from streamfw.util.conversions import member_value
+from streamfw.util.conversions import enum_value
 
 from .broker import Broker, Capabilities, Connection, Exemption, Source, Subscription
 
 BROADCAST_PREFIX: Final = "streamfw.broadcast."
-PREFIX: Final = slice(len(BROADCAST_PREFIX))
+PREFIX_SLICE: Final = slice(len(BROADCAST_PREFIX))
 """For code that runs per message: ``name[PREFIX] == BROADCAST_PREFIX`` needs no call."""
-_NAME: Final = re.compile(r"(?=.{1,64}$)[\w-]+(\.[\w-]+)*", re.ASCII)  # every broker accepts these
+_VALID_NAME: Final = re.compile(r"(?=.{1,64}$)[\w-]+(\.[\w-]+)*", re.ASCII)  # every broker accepts these
 
 
 def Broadcast(name: str) -> str:
@@ -30,14 +30,14 @@ def Broadcast(name: str) -> str:
 
     Raises `ValueError` unless `name` has up to 64 ASCII letters, digits, ``_`` and ``-``, with single dots in between.
     """
-    given: object = member_value(name)
-    short = given.removeprefix(BROADCAST_PREFIX) if isinstance(given, str) else ""
-    if not _NAME.fullmatch(short):
+    value: object = enum_value(name)
+    bare_name = value.removeprefix(BROADCAST_PREFIX) if isinstance(value, str) else ""
+    if not _VALID_NAME.fullmatch(bare_name):
         raise ValueError(
             f"Broadcast({name!r}): a name has up to 64 ASCII letters, digits, '_' and '-', with single dots between "
             "them; put a part that varies into key="
         )
-    return BROADCAST_PREFIX + short
+    return BROADCAST_PREFIX + bare_name
 
 
 def is_broadcast(name: str) -> bool:
@@ -63,24 +63,28 @@ class ListenerGroups(ABC):
 
     @abstractmethod
     async def remove_listeners(self, group: str, unread: float) -> None:
-        """Remove groups of broadcasts with their messages: `group`, and those that nobody has read for `unread`
-        seconds. Raises `BrokerError`."""
+        """Remove groups of broadcasts with their messages: `group`, and those that no process has read for `unread`
+        seconds. Raises `BrokerError`.
+        """
 
 
-def lack_of(broker: Broker) -> str | None:
-    """Return why nobody can listen to a broadcast on this broker, or None."""
+def broadcast_refusal(broker: Broker) -> str | None:
+    """Return why this broker cannot serve the listeners of a broadcast, or None if it can."""
     if issubclass(broker.connection_type or object, Broadcasts):
         return None
     return f"{type(broker).__name__} has no broadcasts: name another broker with broker="
 
 
-def seen_from(name: str, broker: Broker) -> Broker:
+def effective_broker(name: str, broker: Broker) -> Broker:
     """Return the broker whose capabilities and promises hold for a subscriber of `name`."""
-    return _OfBroadcasts(broker) if is_broadcast(name) else broker
+    return _BroadcastView(broker) if is_broadcast(name) else broker
 
 
-class _OfBroadcasts(Broker):
-    """Describes the handlers of broadcasts. They read a buffer in the process, which is the same on every broker."""
+class _BroadcastView(Broker):
+    """Stands in for a broker to describe the guarantees of broadcasts, and never connects.
+
+    The handlers of broadcasts read a buffer in the process, which is the same on every broker.
+    """
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker.url)

@@ -4,7 +4,7 @@ Theory of operation
     A `Broker` is configuration. Constructing one does no I/O. `Broker.connect()` opens a `Connection`, and a connection
     opens one `Source` per subscription. Only connections and sources do I/O.
 
-    Only the pump of a subscriber calls its source:
+    Only the *pump* of a subscriber calls its source. That is the loop which fetches, runs and settles its deliveries:
 
         open -> fetch, fetch, ...          -> stop -> flush -> close
                    settle, settle, ... (at the same time)
@@ -17,14 +17,14 @@ Theory of operation
     - `settle` records outcomes. It never waits for another delivery. `Capabilities.settlement` says what its return
       means. `flush` waits until everything recorded is durable.
     - `settle` and `fetch` may run at the same time. Two calls of the same method never do.
-    - When `fetch` raises a transient `BrokerError`, the runtime waits (with growing, random pauses) and calls `reopen`
-      until it works. Then it fetches again. Before `reopen` returns, the source sets `Delivery.lost` on all deliveries
-      that did not survive. The others are settled on the reopened source.
+    - When `fetch` raises a transient `BrokerError`, the runtime waits (with a growing, random backoff) and calls
+      `reopen` until it works. Then it fetches again. Before `reopen` returns, the source sets `Delivery.lost` on all
+      deliveries that did not survive. The others are settled on the reopened source.
     - When `settle` raises a transient `BrokerError`, the runtime repeats it with the same settlements. So a source must
       accept a settlement twice. If it has already taken effect, that is no error.
     - `settle` *returns* errors about single deliveries. It never raises them.
     - Messages of one key from one publisher are fetched in the order published, and so are those that were released
-      without a pause. Over all members of a group, and across failures, this holds only for ordered subscriptions
+      without a delay. Over all members of a group, and across failures, this holds only for ordered subscriptions
       (`Subscription.ordered_by`, `Capabilities.ordered_by`).
     - Everything is called in one event loop. Run blocking code in a thread.
 
@@ -43,7 +43,7 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.contracts.deprecated import ReleasedFlags, by_released_flags, released_hooks, released_methods
+from streamfw.contracts.deprecated import ReleasedFlags, offers_by_released_flags, released_hooks, released_methods
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.deprecated.members import place_of, released_broker
 from streamfw.errors import BrokerError, BrokerRefused, PublishError, SettleError, UnknownRefusal, Unsupported, redact
@@ -94,7 +94,7 @@ REPLY_PREFIX: Final = "streamfw.reply."
 
 
 class Settlement(msgspec.Struct, gc=False):
-    """A delivery and its outcome:
+    """A delivery and its outcome, as `Source.settle` gets them. The outcome is one of these:
 
     - `Ack`, or `Drop`, which means the same to a source.
     - `Retry` with its seconds, never None (with `Capabilities.retry`).
@@ -108,9 +108,9 @@ class Settlement(msgspec.Struct, gc=False):
 
 
 class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
-    """What a broker can do by itself. The runtime provides `retry`, `attempts` and `dead_letter` for brokers without
-    them. `App.build()` refuses an order that is missing in `ordered_by`. It also refuses missing `transactions` and
-    `limits`, unless the app's store supplies them.
+    """The features that a broker has by itself. The runtime provides `retry`, `attempts` and `dead_letter` for brokers
+    without them. `App.build()` refuses an order that is missing in `ordered_by`. It also refuses missing `transactions`
+    and `limits`, unless the app's store supplies them.
 
     An app checks each message before `Connection.publish` gets it. It raises `Rejected` for a priority, a tombstone or
     a delay that neither the broker nor the store supports, and `TooLarge` for a body above `max_body`. The connection
@@ -120,10 +120,10 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
     - `settlement`: what the return of `Source.settle` means. ``immediate``: durable. ``grouped``: durable when the
       claim of the message ends. ``positional``: durable when the position is committed. ``sent``: on its way.
     - `retry`: takes back a single message and delivers it again later. Otherwise the runtime keeps the message and
-      retries in the process. It also does that for pauses below `retry_after` seconds, and for messages of a lane,
+      retries in the process. It also does that for delays below `retry_after` seconds, and for messages of a lane,
       unless later ones may pass them (`overtaking`).
     - `longest_pause`: seconds that a message may wait in the process for a retry, because a server may take it back
-      afterwards. None: no limit. `App.build()` refuses longer pauses, and a longer `Retry` is shortened.
+      afterwards. None: no limit. `App.build()` refuses longer delays, and a longer `Retry` is shortened.
     - `delay`: how many seconds after its due time a message of ``publish(delay=)`` or a `Retry` may come. It does not
       limit the delay itself. Messages never come early. None: no delayed publishing.
     - `release`: takes back a single message without counting an attempt. Otherwise only `close` does.
@@ -132,8 +132,8 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
       all these releases are settled.
     - `attempts`: ``durable`` counts survive the process, and a delivery counts if its process died. Then the source
       also ends a message that has used up `Subscription.attempts` by killing its process. The source moves that message
-      to the dead letters without another delivery, and spares messages that only happened to be in the same process.
-      ``process``: only the attempts in this process are counted.
+      to the dead letters without another delivery, and does not blame messages that only happened to be in the same
+      process. ``process``: only the attempts in this process are counted.
     - `dead_letter`: `settle` moves a message to the dead letters in one step, with the headers in `streamfw.message`
       (`ERROR` and the following ones) and attempt 1, and `Administration.dead_letters` works. Otherwise the runtime
       publishes the dead letter and settles the original after the confirm. Then `Administration.dead_letters` may work
@@ -189,8 +189,11 @@ while messages move."""
 
 
 class Health(msgspec.Struct, frozen=True):
-    """Whether something works (`ok`), and the reason in one line, without credentials. A source that knows why it
-    delivers nothing also sets `state`. If a source is not `ok` and has no `state`, it counts as ``blocked``."""
+    """The result of a health check: whether something works (`ok`), and the reason in one line, without credentials.
+
+    A source that knows why it delivers nothing also sets `state`. If a source is not `ok` and has no `state`, it counts
+    as ``blocked``.
+    """
 
     ok: bool
     detail: str = ""
@@ -199,15 +202,16 @@ class Health(msgspec.Struct, frozen=True):
     @classmethod
     def of_error(cls, error: object, detail: str | None = None) -> Health:
         """Return the health after an error: ``away`` after a transient `BrokerError`, and otherwise ``blocked``."""
-        away = isinstance(error, BrokerError) and error.transient
-        return cls(False, str(error) if detail is None else detail, "away" if away else "blocked")
+        is_transient = isinstance(error, BrokerError) and error.transient
+        return cls(False, str(error) if detail is None else detail, "away" if is_transient else "blocked")
 
 
 class Source(ABC):
     """An open subscription. One pump uses it; see the module's theory of operation.
 
-    `forgot` is set for reply queues (`REPLY_PREFIX`). A source that does not store replies calls it, with the reason,
-    if replies to earlier requests were lost. The source of a broadcast may report a gap in the same way.
+    `forgot` is a callback that the app sets for reply queues (`REPLY_PREFIX`). A source that does not store replies
+    calls it, with the reason, if replies to earlier requests were lost. The source of a broadcast may report a gap in
+    the same way.
 
     `knows_backlog`: `gauges` has ``waiting`` or ``lag``. Otherwise the metrics use `Administration.queues`.
 
@@ -275,17 +279,22 @@ class Source(ABC):
         """
 
     def note_attempt(self, delivery: Delivery) -> None:  # noqa: B027 - the default is meant: most logs cannot store it
-        """Note that the runtime will retry this delivery in the process. `Delivery.attempt` is the number of the next
-        attempt. Store that number and `PumpControl.pause_left` if the broker can, so that another process goes on
-        counting and waiting. Also called for a retry that is not counted, and during a drain. Must not raise."""
+        """Record that the runtime will retry this delivery in the process.
+
+        `Delivery.attempt` is the number of the next attempt. Store that number and `PumpControl.pause_left` if the
+        broker can, so that another process goes on counting and waiting. Also called for a retry that is not counted,
+        and during a drain. Must not raise.
+        """
 
     async def commit_finished(self) -> None:  # noqa: B027 - the default is meant: they are durable already
-        """Make the recorded settlements durable, because a message that may kill the process is about to begin."""
+        """Make the recorded settlements durable, because a message that may kill the process is about to start."""
 
     def holds_back(self, delivery: Delivery) -> bool:
-        """Return whether messages that follow this unsettled delivery are already settled. Those would be repeated
-        unless this delivery ends before the last commit of the position. For positional sources. Called after
-        `PumpControl.hold`."""
+        """Return whether messages that follow this unsettled delivery are already settled.
+
+        Those would be repeated unless this delivery is settled before the last commit of the position. For positional
+        sources. Called after `PumpControl.hold`.
+        """
         return False
 
     def remainder(self, seconds: float) -> Sequence[Delivery]:
@@ -322,8 +331,8 @@ class Source(ABC):
 
         Ask the server, and share no lock or position with `fetch`, which may hang. Claim nothing.
 
-        Called a few times per minute, while a worker is idle and nothing begins. May be cancelled. An error counts as
-        an empty result. The default returns an empty result.
+        Called a few times per minute, while a worker is idle and no handler starts. May be cancelled. An error counts
+        as an empty result. The default returns an empty result.
         """
         return ()
 
@@ -368,12 +377,12 @@ class Connection(ABC):
 
     @abstractmethod
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Publish, and wait until the broker has accepted the messages. Return one answer per message, in order, or an
+        """Publish, and wait until the broker has accepted the messages. Return one result per message, in order, or an
         empty sequence if all were accepted.
 
         Called concurrently. If it is cancelled, the result is unknown. A message that cannot be published fails alone.
-        If a broker's statement fails as a whole, the broker repeats it for each message. An unreachable server is an
-        answer too: `Unavailable` or `OutcomeUnknown`. Only `BrokerClosed` is raised. Publishers choose message ids and
+        If a broker's statement fails as a whole, the broker repeats it for each message. An unreachable server is a
+        result too: `Unavailable` or `OutcomeUnknown`. Only `BrokerClosed` is raised. Publishers choose message ids and
         may repeat them. The broker must publish a message even if its id was used before.
         """
 
@@ -389,21 +398,22 @@ class Connection(ABC):
         `among`: all subscriptions of the app to this broker, also this one. Those of one name become its first groups
         together, as in `expect`. The default opens a source and closes it without a fetch.
         """
-        await self.expect([one for one in among if one.name == subscription.name])
+        await self.expect([other for other in among if other.name == subscription.name])
         source = await self.open(subscription)
         await to_its_end(source.close())
         return None
 
     @abstractmethod
     async def check(self) -> Health:
-        """Ask the server whether it works. An unreachable server is an unhealthy answer, not an error."""
+        """Ask the server whether it works. An unreachable server is an unhealthy result, not an error."""
 
     def locked_out(self) -> str | None:
         """Return why the server no longer lets this connection log in, or None. The app's health shows it. No I/O."""
         return None
 
 
-async def _close(connection: Connection) -> None:
+async def _close_with_tasks(connection: Connection) -> None:
+    """Close a connection, and then stop the background tasks that it has left running."""
     try:
         await connection.close()
     finally:
@@ -439,7 +449,7 @@ class Broker(ABC):
 
     @abstractmethod
     def new_connection(self) -> Connection:
-        """Construct a connection, without I/O. `connect` begins and closes it."""
+        """Construct a connection, without I/O. `connect` opens it with `Connection.begin`, and closes it."""
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
@@ -452,12 +462,12 @@ class Broker(ABC):
                 raise BrokerRefused(str(error)) from error.__cause__
             yield connection
         finally:
-            await to_its_end(_close(connection))
+            await to_its_end(_close_with_tasks(connection))
 
     def offers(self, contract: type[Contract]) -> bool:
         """Return whether this broker or its connections implement an optional contract."""
         implemented = isinstance(self, contract) or issubclass(self.connection_type or object, contract)
-        return by_released_flags(self, self.capabilities, contract.__name__, implemented)
+        return offers_by_released_flags(self, self.capabilities, contract.__name__, implemented)
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         """Return the capabilities for one subscription, if they depend on its source object."""

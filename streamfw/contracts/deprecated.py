@@ -1,4 +1,8 @@
-"""The methods and flags of the broker contract that are optional contracts now."""
+"""Keeps brokers working that were written for earlier releases.
+
+Features such as marks and schedules used to be methods of `Connection` and `Broker`, offered by flags of
+`Capabilities`. Each is an optional `Contract` now. "Released" in a name means that an earlier release had it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import msgspec
 from streamfw.deprecated.members import C, for_each_subclass
 from streamfw.errors import Unsupported
 
-_FLAGS: Final = {
+_FLAG_BY_CONTRACT: Final = {
     "Transactions": "store",
     "MarkStore": "store",
     "TrackedStore": "store",
@@ -28,45 +32,56 @@ class ReleasedFlags(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def released_flags(cls: C) -> C:
-    """Set the flags of a broker that had them all. Programs may read them, and subclasses clear them."""
-    kind: Any = cls
-    kind.capabilities = msgspec.structs.replace(kind.capabilities, store=True, schedules=True, unique=True)
-    kind._had_flags = True
+    """Set all old flags of a broker class that had them in earlier releases.
+
+    Programs may read the flags, and a subclass may clear one to withdraw its contract.
+    """
+    broker_class: Any = cls
+    broker_class.capabilities = msgspec.structs.replace(
+        broker_class.capabilities, store=True, schedules=True, unique=True
+    )
+    broker_class._had_flags = True
     return cls
 
 
-def by_released_flags(broker: object, flags: ReleasedFlags, contract: str, implemented: bool) -> bool:
-    """Return `implemented`, unless the broker has set or cleared the flag of this contract."""
-    if contract not in _FLAGS:
+def offers_by_released_flags(broker: object, flags: ReleasedFlags, contract: str, implemented: bool) -> bool:
+    """Return whether a broker offers a contract. That is `implemented`, unless it has set or cleared the old flag."""
+    if contract not in _FLAG_BY_CONTRACT:
         return implemented
-    return getattr(flags, _FLAGS[contract]) or (implemented and not hasattr(broker, "_had_flags"))
+    return getattr(flags, _FLAG_BY_CONTRACT[contract]) or (implemented and not hasattr(broker, "_had_flags"))
 
 
-def _lacks(text: str) -> Callable[..., NoReturn]:
+def _unsupported(complaint: str) -> Callable[..., NoReturn]:
+    """Return a method that raises `Unsupported`. `complaint` follows the name of the class in the error's text."""
+
     def method(self: object, *args: object, **options: object) -> NoReturn:
-        raise Unsupported(f"{type(self).__name__} {text}")
+        raise Unsupported(f"{type(self).__name__} {complaint}")
 
     return method
 
 
-def _lacks_async(text: str) -> Callable[..., object]:
+def _unsupported_async(complaint: str) -> Callable[..., object]:
+    """Like `_unsupported`, for a coroutine method."""
+
     async def method(self: object, *args: object, **options: object) -> NoReturn:
-        _lacks(text)(self)
+        _unsupported(complaint)(self)
 
     return method
 
 
-class _Connection:
-    transaction = _lacks("has no transactions for other brokers")
-    marks = _lacks("stores no marks")
-    tracked = _lacks("stores no tracked messages")
-    withdraw = _lacks_async("cannot forget a group")
-    dead_letters = _lacks_async("cannot list dead letters")
-    queues = _lacks_async("cannot tell what waits")
-    peek = _lacks_async("cannot show waiting messages")
-    cancel = _lacks_async("cannot cancel messages")
-    reschedule = _lacks_async("cannot reschedule messages")
-    fired = _lacks_async("stores no schedules")
+class _ConnectionDefaults:
+    """The former optional methods of `Connection`, with the default behaviour that they had."""
+
+    transaction = _unsupported("has no transactions for other brokers")
+    marks = _unsupported("stores no marks")
+    tracked = _unsupported("stores no tracked messages")
+    withdraw = _unsupported_async("cannot forget a group")
+    dead_letters = _unsupported_async("cannot list dead letters")
+    queues = _unsupported_async("cannot tell what waits")
+    peek = _unsupported_async("cannot show waiting messages")
+    cancel = _unsupported_async("cannot cancel messages")
+    reschedule = _unsupported_async("cannot reschedule messages")
+    fired = _unsupported_async("stores no schedules")
     fire = fired
 
     async def emit(self: Any, messages: Sequence[object], group: str) -> object:
@@ -76,10 +91,14 @@ class _Connection:
         return None
 
     async def has_unfinished(self: Any, name: str) -> bool:
-        return any(one.waiting or one.delayed or one.in_work for one in await self.queues() if one.name == name)
+        return any(
+            status.waiting or status.delayed or status.in_work for status in await self.queues() if status.name == name
+        )
 
 
-class _Broker:
+class _BrokerDefaults:
+    """The former optional methods of `Broker`, with the default behaviour that they had."""
+
     def ordered_source(self, name: str) -> object:
         return name
 
@@ -91,24 +110,29 @@ class _Broker:
 
 
 def _with_defaults(base: C, defaults: type) -> C:
-    """Add methods that yield to those of any other base class, whatever the order of the bases."""
-    methods = {name: one for name, one in vars(defaults).items() if not name.startswith("_")}
+    """Add the public methods of `defaults` to `base`, as a last resort.
+
+    In a subclass, the same method of any other base class wins, whatever the order of the bases.
+    """
+    methods = {name: method for name, method in vars(defaults).items() if not name.startswith("_")}
 
     def adapt(cls: type) -> None:
         for name, default in methods.items():
             if getattr(cls, name, default) is default:
-                others = [vars(one)[name] for one in cls.__mro__ if vars(one).get(name, default) is not default]
-                if others or cls is base:
-                    setattr(cls, name, others[0] if others else default)
+                overrides = [
+                    vars(ancestor)[name] for ancestor in cls.__mro__ if vars(ancestor).get(name, default) is not default
+                ]
+                if overrides or cls is base:
+                    setattr(cls, name, overrides[0] if overrides else default)
 
     return for_each_subclass(base, adapt)
 
 
 def released_methods(base: C) -> C:
-    """Keep the optional methods of `Connection`."""
-    return _with_defaults(base, _Connection)
+    """Add the former optional methods to the class `Connection`."""
+    return _with_defaults(base, _ConnectionDefaults)
 
 
 def released_hooks(base: C) -> C:
-    """Keep the optional methods of `Broker`."""
-    return _with_defaults(base, _Broker)
+    """Add the former optional methods to the class `Broker`."""
+    return _with_defaults(base, _BrokerDefaults)

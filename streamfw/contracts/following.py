@@ -21,6 +21,7 @@ class MayFanOut:
 
     @property
     def _is_fan_out(self) -> bool:
+        """Whether this object's options give each message to several processes."""
         raise NotImplementedError
 
 

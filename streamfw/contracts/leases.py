@@ -1,4 +1,7 @@
-"""Deliveries that a process holds for a limited time: rows of a queue table, and records of a shared log."""
+"""Deliveries that a process owns for a limited time: rows of a queue table, and records of a shared log.
+
+A *claim* takes messages so that no other process gets them. A *lease* is a claim that expires unless it is renewed.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ RowId: TypeAlias = Hashable
 
 
 class Claim:
-    """What all deliveries of a claim share: the token, and when the lease ends (`until`, monotonic clock).
+    """The state that all deliveries of one claim share: the token, and when the lease ends (`until`, monotonic clock).
 
     `until` is counted from before the claim was sent, so it is earlier than the end of the lease in the database.
     Renewed rows get a new `Claim`, so a row that could not be renewed keeps its old `until`.

@@ -1,4 +1,8 @@
-"""`Limit`, and what brokers and stores supply for limits. `streamfw.features.limits` has the rules."""
+"""`Limit`, and the contracts by which brokers and stores enforce limits over several processes.
+
+A *permit* is the right to run one handler under a limit. A *rate* limits how many handlers start in a period.
+`streamfw.features.limits` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from streamfw.util.conversions import set_values
+from streamfw.util.conversions import unwrap_enum_fields
 
 from .optional import Contract
 
@@ -33,7 +37,7 @@ TASK_LOCKS: Final = "the locks of tasks"  # the name of their `NamedLimit`, unde
 
 class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """At most `count` handlers of a subscriber run at the same time, over all processes of its group. With `per`, at
-    most `count` begin in any `per` seconds. A batch counts as one.
+    most `count` start in any `per` seconds. A batch counts as one.
 
     - `by`: with ``"key"``, each key is counted separately. Messages without a key have no limit then.
     - `each_process`: each process is counted separately. This works on every broker.
@@ -50,10 +54,10 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     shared: bool | None = None
 
     def __post_init__(self) -> None:
-        set_values(self, "by", "store")
-        numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
-        if not numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
-            advice = "; ten per minute is Limit(10, per=60)" if not numbers else ""
+        unwrap_enum_fields(self, "by", "store")
+        are_numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
+        if not are_numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
+            advice = "; ten per minute is Limit(10, per=60)" if not are_numbers else ""
             raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed{advice}")
         if self.per is not None and not isinstance(self.count, int):
             raise ValueError(f"{self!r}: a rate needs a whole count, such as Limit(3, per=2) for 1.5 a second")
@@ -65,9 +69,9 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             raise ValueError(f"{self!r}: store= is for a rate over all processes: give per=, and no each_process=")
 
     def __str__(self) -> str:
-        what = "at the same time" if self.per is None else f"begin in {self.per:g} s"
-        where = "in each process" if self.each_process else "over all processes"
-        return f"at most {self.count} {what}{' per key' if self.by else ''}, {where}"
+        period = "at the same time" if self.per is None else f"begin in {self.per:g} s"
+        scope = "in each process" if self.each_process else "over all processes"
+        return f"at most {self.count} {period}{' per key' if self.by else ''}, {scope}"
 
     @property
     def is_shared_rate(self) -> bool:
@@ -76,8 +80,10 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     @property
     def kind(self) -> LimitKind | None:
-        """What the broker has to provide: a limit for the whole group, or one process per key. None if the limit needs
-        neither."""
+        """The support that the broker must provide: a limit for the whole group, or one process per key.
+
+        None if the limit needs neither.
+        """
         return None if self.each_process else "group" if self.by is None else "key"
 
 
@@ -94,18 +100,21 @@ class NamedLimit(Limit, frozen=True, kw_only=True):
 class Locks(Protocol):
     """The locks of a subscriber, for a source that can leave their waiters in its table. Such a source sets:
 
-    - `are_claimed`: its claims call `reserve`. So a message that cannot begin after all is simply given back.
-    - `awaited`: the keys whose messages its last claim has passed over.
+    - `are_claimed`: its claims call `reserve`. So a message that cannot start after all is simply released.
+    - `awaited`: the keys whose messages its last claim has skipped.
     """
 
     are_claimed: bool
     awaited: Collection[str]
 
     async def reserve(self, keys: Collection[str]) -> set[str]:
-        """Ask for the permits of these keys, and return the keys that have one. An unused permit soon goes back."""
+        """Request the permits of these keys, and return the keys that have one. An unused permit is soon released."""
 
-    def note_front(self, keys: Collection[str]) -> None:
-        """Note the keys of all rows that a claim has seen. No other lock is needed soon."""
+    def record_front(self, keys: Collection[str]) -> None:
+        """Record the keys at the front of the queue: those of all rows that a claim has seen.
+
+        No other lock is needed soon.
+        """
 
 
 class Permits(Protocol):
@@ -143,19 +152,24 @@ class RateClaim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RateGrant(msgspec.Struct, frozen=True):
-    """The answer to a `RateClaim`: `count` handlers may start. In `pause` seconds, the oldest start of another process
-    stops counting."""
+    """The response to a `RateClaim`: `count` handlers may start.
+
+    In `pause` seconds, the oldest start of another process stops counting.
+    """
 
     count: int
     pause: float
 
 
 class Rates(Protocol):
-    """Stores how many handlers have begun, for each rate and process."""
+    """Stores how many handlers have started, for each rate and process."""
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
-        """Grant each claim what the other members leave of its room, and replace this member's entry with the claim's
-        earlier begins and the grant. Calls with one `scope` take effect one after another. Raises `BrokerError`."""
+        """Grant each claim the part of its `RateClaim.room` that the other members have not used.
+
+        Replace this member's entry with the claim's earlier starts and the grant. Calls with one `scope` take effect
+        one after another. Raises `BrokerError`.
+        """
 
 
 def limits_of(given: Limit | Sequence[Limit] | None) -> tuple[Limit, ...]:
@@ -189,7 +203,7 @@ class PermitClaim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PermitGrant(msgspec.Struct, frozen=True):
-    """The answer to a `PermitClaim`: `count` more handlers may start.
+    """The response to a `PermitClaim`: `count` more handlers may start.
 
     - `exhausted`: no permit is free, and other processes have some.
     - `awaited`: another process waits for a permit.

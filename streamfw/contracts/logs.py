@@ -33,7 +33,11 @@ OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 ONLY_FOR: Final = "streamfw-only-for"
-"""A header that names the log and the group of a dead letter. If the letter is requeued, the other groups skip it."""
+"""A header that names the log and the group of a dead letter.
+
+If the dead letter is requeued, the other groups skip it.
+"""
+# Names the origin of a position in a text, for a group that was forgotten.
 WHERE_FORGOTTEN: Final = "the place at which it was forgotten"
 
 
@@ -41,19 +45,20 @@ def key_hash(key: bytes | None, partition: int) -> int:
     """Compute the key hash of a record, for a log that does not store key hashes."""
     if key is None:
         return partition
+    # The hash of the key fills the bits above the partition's 15.
     return int.from_bytes(blake2b(key, digest_size=8).digest(), signed=True) & -PARTITIONS | partition
 
 
-def packed(numbers: Iterable[int]) -> bytes:
-    """Return signed 64-bit integers in big-endian order."""
+def pack_int64s(numbers: Iterable[int]) -> bytes:
+    """Encode signed 64-bit integers in big-endian order."""
     values = array("q", numbers)
     if sys.byteorder == "little":
         values.byteswap()
     return values.tobytes()
 
 
-def unpacked(raw: bytes) -> array[int]:
-    """Undo `packed`."""
+def unpack_int64s(raw: bytes) -> array[int]:
+    """Decode the result of `pack_int64s`."""
     values = array("q", raw)
     if sys.byteorder == "little":
         values.byteswap()
@@ -112,7 +117,7 @@ class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
 
     @property
     def offset(self) -> int:
-        """Its place in the partition."""
+        """Its position in the partition."""
         return self.id & OFFSET_MASK
 
     @property
@@ -125,9 +130,9 @@ class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
 
 
 class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1):
-    """The key hashes and the addresses of the records from address `first` to before `end`, both as `packed` returns
-    them. `addresses` is empty if the range has no gaps. `term` is a number by which the log can tell later whether it
-    still has these records, such as Kafka's leader epoch (-1: none). Earlier releases skip it.
+    """The key hashes and the addresses of the records from address `first` to before `end`, both as `pack_int64s`
+    returns them. `addresses` is empty if the range has no gaps. `term` is a number by which the log can tell later
+    whether it still has these records, such as Kafka's leader epoch (-1: none). Earlier releases skip it.
 
     A reader writes a scan into its journal as it is, so the fields and the tag are a stored format.
     """
@@ -139,18 +144,18 @@ class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1)
     term: int = -1
 
     def __post_init__(self) -> None:
-        expected = len(self.addresses) or (8 * (self.end - self.first) if self.hashes else 0)
-        if len(self.hashes) != expected or expected % 8:
+        expected_bytes = len(self.addresses) or (8 * (self.end - self.first) if self.hashes else 0)
+        if len(self.hashes) != expected_bytes or expected_bytes % 8:
             raise ValueError("a scan needs one key hash per address")
 
     def records(self) -> Iterable[tuple[int, int]]:
         """Return the key hash and the address of each record."""
-        addresses = unpacked(self.addresses) if self.addresses else range(self.first, self.end)
-        return zip(unpacked(self.hashes), addresses, strict=False)
+        addresses = unpack_int64s(self.addresses) if self.addresses else range(self.first, self.end)
+        return zip(unpack_int64s(self.hashes), addresses, strict=False)
 
 
 class Survey(msgspec.Struct):
-    """What a reader learns from one look at a log.
+    """The result of one poll of a log by a reader.
 
     - `bounds`: the first address and the end of each partition.
     - `scans`: the next records of the partitions that have some.

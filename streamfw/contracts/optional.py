@@ -11,12 +11,17 @@ __all__ = ["Contract"]
 
 
 class Contract(ABC):  # noqa: B024 - each contract has its own methods
-    """A connection or a broker offers a contract by deriving from it. `Broker.offers` answers before any I/O."""
+    """The base class of an optional feature. A connection or a broker offers a contract by deriving from it.
+
+    `Broker.offers` tells before any I/O whether it does.
+    """
 
     @classmethod
     def of(cls, back_end: object) -> Self:
-        """Return a connection or a broker as this contract. If it lacks the contract, this or the call of a method
-        raises `Unsupported`."""
+        """Return a connection or a broker, typed as this contract.
+
+        If it lacks the contract, either this call or the later call of a method raises `Unsupported`.
+        """
         if isinstance(back_end, cls) or all(hasattr(back_end, name) for name in cls.__abstractmethods__):
             return cast(Self, back_end)
         raise Unsupported(f"{type(back_end).__name__} does not implement {cls.__module__}.{cls.__name__}")

@@ -47,15 +47,15 @@ class Exemption(msgspec.Struct, frozen=True):
     reason: str
 
     def __post_init__(self) -> None:
-        where = f"Exemption({self.promises!r}, ...)"
-        given: object = self.promises
-        if isinstance(given, str):
-            raise ValueError(f"{where}: a tuple of promises is needed, such as ({self.promises!r},)")
+        prefix = f"Exemption({self.promises!r}, ...)"
+        promises: object = self.promises
+        if isinstance(promises, str):
+            raise ValueError(f"{prefix}: a tuple of promises is needed, such as ({self.promises!r},)")
         if not self.promises:
-            raise ValueError(f"{where}: name at least one promise; a broker without exceptions returns ()")
+            raise ValueError(f"{prefix}: name at least one promise; a broker without exceptions returns ()")
         for promise in self.promises:
             if promise not in PROMISES:
-                known = ", ".join(map(repr, PROMISES))
-                raise ValueError(f"{where}: there is no promise {promise!r}; choose among {known}")
+                choices = ", ".join(map(repr, PROMISES))
+                raise ValueError(f"{prefix}: there is no promise {promise!r}; choose among {choices}")
         if not str(self.reason or "").strip():
-            raise ValueError(f"{where}: give a reason that says what happens instead")
+            raise ValueError(f"{prefix}: give a reason that says what happens instead")

@@ -9,13 +9,13 @@ from streamfw.message import Headers
 ROUTING_KEY: Final = "x-streamfw-routing-key"
 """The header that takes ``routing_key=`` to the broker's connection, through any store. Earlier releases refuse to
 publish such a name on RabbitMQ, so their relays make a dead letter of the message instead of routing it by its key."""
-_LONGEST: Final = 255  # bytes, in AMQP
+_MAX_KEY_BYTES: Final = 255  # the limit of AMQP for a routing key
 
 
 def is_routing_key(value: object) -> bool:
     """Return whether AMQP can carry `value` as a routing key."""
     try:
-        return isinstance(value, str) and len(value.encode()) <= _LONGEST
+        return isinstance(value, str) and len(value.encode()) <= _MAX_KEY_BYTES
     except UnicodeEncodeError:
         return False
 
@@ -27,13 +27,13 @@ def routing_key_of(name: str, key: str | None, headers: Headers) -> str:
             return value.decode(errors="replace")
     if not key:
         return name
-    is_plain = key.isascii() and not key[_LONGEST:]  # saves calls
+    is_plain = key.isascii() and not key[_MAX_KEY_BYTES:]  # like `is_routing_key` for the common case, with fewer calls
     return key if is_plain or is_routing_key(key) else name
 
 
 @runtime_checkable
 class DeclaredTarget(Protocol):
-    """An object that a `Publisher` takes in the place of a name, such as an exchange."""
+    """An object that a `Publisher` takes instead of a name, such as an exchange."""
 
     @property
     def _published_name(self) -> str: ...
@@ -41,7 +41,7 @@ class DeclaredTarget(Protocol):
 
 @runtime_checkable
 class DeclaresTargets(Protocol):
-    """A broker that declares such objects when an app starts. Other brokers use only their names."""
+    """A broker that declares each `DeclaredTarget` when an app starts. Other brokers use only the targets' names."""
 
     def _add_target(self, target: DeclaredTarget) -> str | None:
-        """Note an object at build. Return its mistake, if it has one."""
+        """Register a target at build. Return the text of its mistake, if it has one."""

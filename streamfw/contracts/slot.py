@@ -1,4 +1,8 @@
-"""The state of a worker that other code may see, and how code inside a handler finds it."""
+"""The state of one worker, and the context variables by which code inside a handler finds it.
+
+A *worker* is a task that runs a handler for one message or batch at a time. Its `WorkerState` tells timeouts, health,
+limits and the layers around the handler what the worker does now. `streamfw.engine.runtime` has the workers' loop.
+"""
 
 from __future__ import annotations
 
@@ -18,244 +22,263 @@ from streamfw.util.clock import wall_time
 from streamfw.util.printable import one_line
 
 __all__ = [
-    "CANCELLED",
-    "DRAIN",
-    "HANDOVER",
-    "SLOT",
-    "TURN",
-    "LeftThread",
-    "Pool",
-    "Slot",
-    "Worker",
-    "options_of_call",
+    "CALL_NUMBER",
+    "CANCELLED_BY_DRAIN",
+    "CANCELLED_BY_HANDOVER",
+    "CANCELLED_BY_JOB",
+    "CURRENT_WORKER",
+    "AbandonedThread",
+    "WorkerPoolView",
+    "WorkerState",
+    "WorkerTask",
+    "current_call_options",
     "untimed",
 ]
 
 logger = logging.getLogger("streamfw")
-CANCELLED = "its job is cancelled"
+CANCELLED_BY_JOB = "its job is cancelled"
 """The message of a cancellation by `Jobs.cancel`."""
-DRAIN = "the app stops"
+CANCELLED_BY_DRAIN = "the app stops"
 """The message of a cancellation by the drain."""
-HANDOVER = "another process may get its key"
+CANCELLED_BY_HANDOVER = "another process may get its key"
 """The message of a cancellation by `Handover`."""
 
 
-Phase: TypeAlias = Literal["idle", "preparing", "handling", "refused", "committing"]
-"""A message is ``"preparing"`` in its middleware and its providers, before its handler. For ``"refused"``, see
-`second_look`."""
-Stop: TypeAlias = Literal["cancelled", "spoiled", "timeout", "stubborn", "drain"]
+CallPhase: TypeAlias = Literal["idle", "preparing", "handling", "refused", "committing"]
+"""The step that a worker's call has reached.
+
+A message is ``"preparing"`` in its middleware and its providers, before its handler. It is ``"refused"`` if its handler
+must not run after all, because another process may own the message by now; see `Refused`.
+"""
+StopReason: TypeAlias = Literal["cancelled", "spoiled", "timeout", "stubborn", "drain"]
 """A reason to stop a worker's task, which is then replaced after its call.
 
-- ``"cancelled"``: the handler may still take that back, as `asyncio.timeout` does. ``"spoiled"``: it cannot.
+- ``"cancelled"``: the handler may still undo that, as `asyncio.timeout` does. ``"spoiled"``: it cannot.
 - ``"timeout"``: the handler is overdue. ``"stubborn"``: it has also ignored its cancellation.
 - ``"drain"``: the app stops, or another process gets the message's key.
 """
 _NO_OPTIONS: Final[CallOptions] = {}
 
 
-class Pool(Protocol):
-    """The pool of a worker. For the ownership of its messages, see `second_look`."""
+class WorkerPoolView(Protocol):
+    """The part of its pool that a worker's state offers to the layers around a handler.
+
+    The layers use it to check, just before the handler, that this process still owns the messages.
+    """
 
     policy: Policy
-    shelf: list[Delivery] | None  # None unless the pump is held
-    unchecked_until: float  # by the clock; `must_check` is false for a first call until then
+    paused_buffer: list[Delivery] | None  # the ready messages while the workers are paused, and otherwise None
+    skip_checks_until: float  # by the clock; until then, `needs_claim_check` is false for a first call
 
-    def must_check(self, slot: Slot) -> bool:
-        """Return whether `check` is needed before this worker calls its handler. Thread-safe."""
+    def needs_claim_check(self, worker: WorkerState) -> bool:
+        """Return whether `run_claim_check` is needed before this worker calls its handler. Thread-safe."""
 
-    def check(self, slot: Slot) -> None:
+    def run_claim_check(self, worker: WorkerState) -> None:
         """Let the source mark its lost deliveries."""
 
-    def is_sure(self, slot: Slot) -> bool:
-        """Return whether this worker's messages belong to this process. Thread-safe."""
+    def owns_messages(self, worker: WorkerState) -> bool:
+        """Return whether this worker's messages certainly belong to this process. Thread-safe."""
 
-    def reserve(self, slot: Slot) -> Delivery | None:
+    def reserve(self, slot: WorkerState) -> Delivery | None:
         """Take the next message of a worker that is about to finish one."""
 
-    def rearm(self) -> None:
-        """Look at the time limits again."""
+    def reschedule_timeouts(self) -> None:
+        """Compute the next timeout again, because a running call has got its own."""
 
 
-class LeftThread(Protocol):
+class AbandonedThread(Protocol):
     """A handler's thread that its worker no longer waits for. It runs until the process ends, which is soon."""
 
     @property
-    def note(self) -> str:
+    def traceback_note(self) -> str:
         """Where the thread is, for the traceback of its failure."""
 
-    def outcome(self, message: Delivery, usual: Outcome) -> Outcome:
+    def outcome_for(self, message: Delivery, usual_outcome: Outcome) -> Outcome:
         """Return the outcome that replaces the usual one."""
 
 
-class Slot:
-    """The visible state of a worker. Others read its fields, and only its own methods change them.
+class WorkerState:
+    """The visible state of one worker. Others read its fields, and only its own methods change them.
 
-    `holds` are the messages that the worker will begin next. The pool takes them back when it is held or ends.
+    `reserved` has the messages that the worker will start next. The pool reclaims them when it is paused or stops. The
+    *clock* is the time that counts towards the handler's timeout. It is stopped while a call waits for a thread, a
+    child process or a transaction.
     """
 
-    task: Worker
+    task: WorkerTask
 
-    def __init__(self, pool: Pool, clock: Callable[[], float], subscriber: str = "") -> None:
+    def __init__(self, pool: WorkerPoolView, clock: Callable[[], float], subscriber: str = "") -> None:
         self.pool = pool
         self.clock = clock
-        self.subscriber = subscriber
-        self.phase: Phase = "idle"
-        self.stops: dict[Stop, float] = {}  # with the last time of each
-        self.holds: list[Delivery] = []
+        self.subscriber = subscriber  # the subscriber's name, for logs
+        self.phase: CallPhase = "idle"  # the step that the current call has reached
+        # Why the task must be replaced, with the last time of each reason.
+        self.stop_reasons: dict[StopReason, float] = {}
+        self.reserved: list[Delivery] = []  # the messages that this worker will start next
         # The current call:
-        self.message: object = None
-        self.handled: Delivery | None = None  # of the messages that share a commit, the one whose handler runs
-        self.uncalled: Sequence[Delivery] = ()
-        self.options = _NO_OPTIONS
+        self.message: object = None  # a `Delivery` or a `MessageBatch`; None between two calls
+        self.current_of_group: Delivery | None = None  # of the messages that share a commit, the one whose handler runs
+        self.uncalled: Sequence[Delivery] = ()  # settled with the running batch, but not passed to its handler
+        self.options = _NO_OPTIONS  # the options that replace the subscriber's for this call
         self._case: tuple[object, str] | None = None  # a message, and the case that its switch has chosen
-        self.in_thread = False
-        self.left: LeftThread | None = None
-        self._turn = 0  # see `TURN`
-        self._turns_to_share = 1.0
-        self._has_shared_turn = False
-        # Its time:
-        self.started = 0.0  # infinite while the clock is stopped
-        self.deadline = 0.0  # when its first message expires, or 0; see `expiry`
-        self.awaits_store = False  # see `untimed`
-        self.unanswered: Exception | None = None  # the error of a publish that has used up the timeout
+        self.in_thread = False  # whether the handler runs in a thread now
+        self.abandoned_thread: AbandonedThread | None = None  # set once the worker no longer waits for that thread
+        self._call_number = 0  # see `CALL_NUMBER`
+        self._calls_to_share = 1.0  # how many more calls set `CALL_NUMBER` in advance: 1, 0 or infinitely many
+        self._has_shared_number = False  # whether the current call has set `CALL_NUMBER`
+        # The time of the current call:
+        self.started_at = 0.0  # when its timeout began to count; infinite while the clock is stopped
+        self.deadline = 0.0  # when its first message expires, in seconds since 1970, or 0; see `Expiry`
+        self.awaits_store = False  # whether its timeout is suspended; see `untimed`
+        self.publish_error: Exception | None = None  # the error of a publish that has used up the timeout
 
     def start(self, work: Coroutine[object, None, None], context: Context) -> None:
         """Start the worker's task."""
-        context.run(SLOT.set, self)
-        context.run(TURN.set, 0)
-        self.task = Worker(work, context=context)
-        self.task.slot = self
+        context.run(CURRENT_WORKER.set, self)
+        context.run(CALL_NUMBER.set, 0)
+        self.task = WorkerTask(work, context=context)
+        self.task.worker = self
 
     # -- phases
 
-    def begin_call(self, message: object, now: float, handled: Delivery | None = None) -> None:
-        """Begin the call for a message or a batch, or for the message `handled` of a shared transaction."""
-        self._turn += 1
-        if self._turns_to_share and (handled is not None or isinstance(message, Delivery)):
-            self._turns_to_share -= 1
-            self.share_turn()
+    def start_call(self, message: object, now: float, handled: Delivery | None = None) -> None:
+        """Record the start of a call for a message or a batch.
+
+        In a shared transaction, `message` is the whole group, and `handled` is the message whose handler runs.
+        """
+        self._call_number += 1
+        if self._calls_to_share and (handled is not None or isinstance(message, Delivery)):
+            self._calls_to_share -= 1
+            self.share_call_number()
         self.message = message
-        self.handled = handled
-        self.started = now
+        self.current_of_group = handled
+        self.started_at = now
         self.phase = "handling"
 
-    def prepare(self) -> None:
-        """Note that the handler is not running yet."""
+    def mark_preparing(self) -> None:
+        """Record that the call is in its middleware or providers, and the handler is not running yet."""
         if self.phase == "handling":
             self.phase = "preparing"
 
-    def handle(self) -> None:
-        """Undo `prepare`."""
+    def mark_handling(self) -> None:
+        """Record that the handler runs. A refused call stays refused."""
         if self.phase == "preparing":
             self.phase = "handling"
 
-    def refuse(self) -> None:
+    def mark_refused(self) -> None:
         """Let the call count for nothing, whatever its middleware returns."""
         self.phase = "refused"
 
-    def commit(self) -> None:
-        """Note that the handler has succeeded, and its transaction ends."""
+    def mark_committing(self) -> None:
+        """Record that the handler has succeeded, and that its transaction is being committed."""
         self.phase = "committing"
 
-    def end_call(self) -> None:
-        """Forget the call."""
+    def finish_call(self) -> None:
+        """Clear the state of the current call."""
         self.phase = "idle"
         self.message = None
-        self.handled = None
+        self.current_of_group = None
         self._case = None
         self.options = _NO_OPTIONS
         self.deadline = 0.0
-        if self._has_shared_turn:
-            self._unshare_turn()
+        if self._has_shared_number:
+            self._unshare_call_number()
 
-    def end_shared_call(self) -> None:
-        """Forget the call of one handler in a shared transaction, which goes on."""
-        self._turn += 1
-        self.handled = None
-        if self._has_shared_turn:
-            self._unshare_turn()
+    def finish_shared_call(self) -> None:
+        """Clear the state of one handler's call in a shared transaction, which goes on."""
+        self._call_number += 1
+        self.current_of_group = None
+        if self._has_shared_number:
+            self._unshare_call_number()
 
-    def _unshare_turn(self) -> None:
-        """Otherwise the context would count as changed by the handler."""
-        self._has_shared_turn = False
-        TURN.set(0)
+    def _unshare_call_number(self) -> None:
+        """Reset `CALL_NUMBER`. Otherwise the worker's context would count as changed by the handler."""
+        self._has_shared_number = False
+        CALL_NUMBER.set(0)
 
-    def choose(self, options: CallOptions) -> None:
-        """Give the current call its own options. Its time limit counts from `started`. Thread-safe."""
+    def set_options(self, options: CallOptions) -> None:
+        """Give the current call its own options. Its time limit counts from `started_at`. Thread-safe."""
         self.options = options
         if "timeout" in options:
-            self.task.get_loop().call_soon_threadsafe(self.pool.rearm)
+            self.task.get_loop().call_soon_threadsafe(self.pool.reschedule_timeouts)
 
-    def enter_case(self, name: str) -> None:
-        """Note which case of a switch gets the current message."""
-        self._case = (self.handled or self.message, name)
+    def record_case(self, name: str) -> None:
+        """Record which case of a switch (a subscriber with several handlers) gets the current message."""
+        self._case = (self.current_of_group or self.message, name)
 
     def case_of(self, message: object) -> str | None:
-        """Return that case, if it was chosen for `message`. Thread-safe."""
+        """Return the name that `record_case` got, if that was for `message`. Thread-safe."""
         chosen_for, name = self._case or (None, None)
         return name if chosen_for is message else None
 
     # -- reasons to stop
 
-    def note_stop(self, reason: Stop) -> None:
-        """Note a reason to stop, without cancelling the task."""
-        self.stops[reason] = self.clock()
+    def record_stop(self, reason: StopReason) -> None:
+        """Record a reason to stop, without cancelling the task."""
+        self.stop_reasons[reason] = self.clock()
 
-    def cancel(self, reason: Stop, why: str | None = None) -> None:
-        """Cancel the handler for good. The attempt of a drained one does not count."""
-        self.note_stop("spoiled")
-        self.note_stop(reason)
+    def cancel(self, reason: StopReason, why: str | None = None) -> None:
+        """Cancel the handler, which cannot undo that. With the reason ``"drain"``, its attempt does not count."""
+        self.record_stop("spoiled")
+        self.record_stop(reason)
         if reason == "drain":
             for message in self.messages:
                 message.interrupted = True
         self.task.cancel(why)
 
     def uncancel(self) -> None:
-        """Note that the handler has taken its own cancellations back."""
-        self.stops.pop("cancelled", None)
+        """Record that the handler has undone its own cancellations, as `asyncio.timeout` does."""
+        self.stop_reasons.pop("cancelled", None)
 
-    def leave_thread(self, thread: LeftThread) -> None:
+    def abandon_thread(self, thread: AbandonedThread) -> None:
         """Stop waiting for the handler's thread."""
-        self.left = thread
+        self.abandoned_thread = thread
         self.task.cancel()
 
     @property
-    def expired(self) -> bool:
-        return "timeout" in self.stops
+    def has_timed_out(self) -> bool:
+        """Whether the handler was cancelled by its timeout."""
+        return "timeout" in self.stop_reasons
 
     @property
-    def drained(self) -> bool:
-        return "drain" in self.stops
+    def is_drained(self) -> bool:
+        """Whether the handler was cancelled by a drain, or because another process gets its key."""
+        return "drain" in self.stop_reasons
 
     @property
-    def stubborn(self) -> bool:
-        return "stubborn" in self.stops
+    def ignores_cancellation(self) -> bool:
+        """Whether the handler has gone on although its timeout has cancelled it."""
+        return "stubborn" in self.stop_reasons
 
     # -- messages
 
-    def hold(self, messages: list[Delivery]) -> None:
-        """Show the messages that the worker will begin next. `give_up_holds` empties this very list."""
-        self.holds = messages
+    def reserve(self, messages: list[Delivery]) -> None:
+        """Set aside the messages that the worker will start next.
 
-    def take_holds(self) -> list[Delivery]:
-        """Return the held messages to the worker."""
-        held = self.holds
-        self.holds = []
-        return held
+        The list is not copied, so the worker sees it when `revoke_reserved` empties it.
+        """
+        self.reserved = messages
 
-    def give_up_holds(self) -> list[Delivery]:
-        """Take the held messages away from the worker."""
-        held = list(self.holds)
-        self.holds.clear()
-        return held
+    def take_reserved(self) -> list[Delivery]:
+        """End the reservation and return its messages, for the worker itself."""
+        messages = self.reserved
+        self.reserved = []
+        return messages
 
-    def note_uncalled(self, messages: Sequence[Delivery]) -> None:
-        """Show the messages that are settled with the running batch although its handler does not get them."""
+    def revoke_reserved(self) -> list[Delivery]:
+        """Take the reserved messages away from the worker, and return them."""
+        messages = list(self.reserved)
+        self.reserved.clear()
+        return messages
+
+    def record_uncalled(self, messages: Sequence[Delivery]) -> None:
+        """Record the messages that are settled with the running batch although its handler does not get them."""
         self.uncalled = messages
 
     @property
-    def busy(self) -> bool:
-        return self.message is not None or bool(self.holds)
+    def is_busy(self) -> bool:
+        """Whether the worker runs a call, or has reserved messages."""
+        return self.message is not None or bool(self.reserved)
 
     @property
     def messages(self) -> Sequence[Delivery]:
@@ -268,25 +291,28 @@ class Slot:
 
     @property
     def message_ids(self) -> list[str]:
-        """The ids of these messages."""
+        """The ids of the running handler's messages."""
         return [str(message.message_id) for message in self.messages]
 
     def own_messages(self) -> Sequence[Delivery]:
-        """Return the messages of the running handler, if that handler is the calling code or is known to have started
-        it. Thread-safe."""
-        handled = self.handled
-        messages = self.messages if handled is None else (handled,)
+        """Return the messages of the running handler, if the calling code works for them. Thread-safe.
+
+        That is so if the caller is the worker's task, or a task or thread that is known to have been started by the
+        current call. For any other caller, the result is empty.
+        """
+        current = self.current_of_group
+        messages = self.messages if current is None else (current,)
         if self._is_current_task():
             return messages
-        self._turns_to_share = math.inf
-        # The turn is read last, because the worker changes it before it changes the messages.
-        return messages if TURN.get(0) == self._turn else ()
+        self._calls_to_share = math.inf
+        # The call number is read last, because the worker changes it before it changes the messages.
+        return messages if CALL_NUMBER.get(0) == self._call_number else ()
 
-    def share_turn(self) -> None:
+    def share_call_number(self) -> None:
         """Let the task or thread that the worker starts next know that it belongs to the current message."""
         if self._is_current_task():
-            self._has_shared_turn = True
-            TURN.set(self._turn)
+            self._has_shared_number = True
+            CALL_NUMBER.set(self._call_number)
 
     def _is_current_task(self) -> bool:
         try:
@@ -294,70 +320,73 @@ class Slot:
         except RuntimeError:  # This is a thread without an event loop.
             return False
 
-    def shown_ids(self, most: int) -> str:
-        """Return at most `most` ids as text for the log."""
+    def format_ids(self, most: int) -> str:
+        """Return at most `most` ids of the running handler's messages, as text for the log."""
         ids = self.message_ids
-        more = f" and {len(ids) - most} more" if len(ids) > most else ""
-        return ", ".join(map(one_line, ids[:most])) + more
+        suffix = f" and {len(ids) - most} more" if len(ids) > most else ""
+        return ", ".join(map(one_line, ids[:most])) + suffix
 
     # -- time
 
-    def expire_at(self, deadline: float) -> None:
-        """Note when a message of the next call expires."""
+    def lower_deadline(self, deadline: float) -> None:
+        """Record when a message of the next call expires. The earliest such time is kept."""
         self.deadline = min(self.deadline or math.inf, deadline)
 
-    def wait(self) -> None:
-        """Stop the clock while the handler waits for a thread or a process."""
-        self.started = math.inf
+    def stop_clock(self) -> None:
+        """Keep the timeout from counting while the call waits for a thread, a process or a transaction."""
+        self.started_at = math.inf
 
-    def waited_too_long(self) -> bool:
+    def is_past_deadline(self) -> bool:
         """Return whether a message has expired since its worker took it. Check `deadline` first, to save the call."""
         return 0 < self.deadline < wall_time()
 
-    def end_waiting(self) -> None:
-        """Raise `NotYet` if it has waited too long. Only the first call counts, because later ones may clean up."""
-        too_long = self.waited_too_long()
+    def check_deadline_once(self) -> None:
+        """Raise `NotYet` if a message has expired while the call waited.
+
+        Only the first check counts, because later steps of the call may be cleaning up.
+        """
+        has_expired = self.is_past_deadline()
         self.deadline = 0.0
-        if too_long:
+        if has_expired:
             raise NotYet(0.0)
 
-    def restart(self) -> None:
+    def restart_clock(self) -> None:
         """Give the next piece of work the whole timeout, because it belongs to another message."""
-        self.started = self.clock()
-        self.unanswered = None
-        self.stops.pop("timeout", None)
+        self.started_at = self.clock()
+        self.publish_error = None
+        self.stop_reasons.pop("timeout", None)
 
-    def mostly_waited(self, seconds: float) -> bool:
-        """Return whether the handler has timed out, and its last `seconds` are more than half of its time."""
-        return self.expired and 2 * seconds > self.clock() - self.started
+    def timed_out_waiting(self, seconds: float) -> bool:
+        """Return whether the handler has timed out, and a wait of `seconds` has taken more than half of its time."""
+        return self.has_timed_out and 2 * seconds > self.clock() - self.started_at
 
-    def begin(self, in_thread: bool) -> None:
-        """Start the clock. May be called from the handler's thread."""
-        self.started = self.clock()
+    def start_clock(self, in_thread: bool) -> None:
+        """Let the timeout count from now. May be called from the handler's thread."""
+        self.started_at = self.clock()
         self.in_thread = in_thread
 
-    def end_thread(self) -> None:
-        """Note that the handler's thread has ended. Called from that thread."""
+    def record_thread_end(self) -> None:
+        """Record that the handler's thread has ended. Called from that thread."""
         self.in_thread = False
 
-    def blame(self, unanswered: Exception) -> None:
-        """Let the error of a publish replace the handler's timeout."""
-        self.unanswered = unanswered
+    def blame_publish(self, unanswered: Exception) -> None:
+        """Let the error of a publish replace the handler's timeout error, because the broker has used up the time."""
+        self.publish_error = unanswered
 
     @contextmanager
     def untimed(self) -> Iterator[None]:
-        """See the function `untimed`."""
-        began = self.clock()
+        """Keep the time inside this block from counting towards the handler's timeout."""
+        entered_at = self.clock()
         self.awaits_store = True
         try:
             yield
         finally:
             self.awaits_store = False
-            self.started += self.clock() - began
+            self.started_at += self.clock() - entered_at
 
 
-class Worker(asyncio.Task[None]):
-    """The task of a worker. It notes its cancellation, so no check per message is needed.
+class WorkerTask(asyncio.Task[None]):
+    """The task of a worker. It records each cancellation in its `WorkerState`, so no check per message is needed.
 
     If a handler cancels its own task and returns, the next message would be cancelled instead. So the task is replaced.
     After `uncancel` (by a timeout or a task group in the handler) it can be reused, unless the task cancelled itself.
@@ -366,59 +395,61 @@ class Worker(asyncio.Task[None]):
     A repeated cancellation cuts a handler's cleaning up short, so it is logged once. The timeout logs its own repeats.
     """
 
-    slot: Slot
-    _was_stopped = False
-    _was_cut = False
+    worker: WorkerState
+    _was_cancelled_by_runtime = False  # by a job's cancellation, a drain or a handover
+    _has_warned = False
 
     def cancel(self, msg: Any | None = None) -> bool:
-        slot = self.slot
-        if msg in (CANCELLED, DRAIN, HANDOVER):
+        worker = self.worker
+        if msg in (CANCELLED_BY_JOB, CANCELLED_BY_DRAIN, CANCELLED_BY_HANDOVER):
             if self.cancelling():
-                self._tell_of_cut(msg)
-            self._was_stopped = True
-        elif self._was_stopped and slot.expired:
-            self._tell_of_cut("its timeout is over")
-        slot.note_stop("spoiled" if asyncio.current_task(self.get_loop()) is self else "cancelled")
+                self._warn_of_second_cancel(msg)
+            self._was_cancelled_by_runtime = True
+        elif self._was_cancelled_by_runtime and worker.has_timed_out:
+            self._warn_of_second_cancel("its timeout is over")
+        worker.record_stop("spoiled" if asyncio.current_task(self.get_loop()) is self else "cancelled")
         return super().cancel(msg)
 
-    def _tell_of_cut(self, why: str) -> None:
-        if self.slot.messages and not (self._was_cut or self.slot.in_thread or self.done()):
-            self._was_cut = True
+    def _warn_of_second_cancel(self, reason: str) -> None:
+        """Log once that another cancellation interrupts a handler that may still be cleaning up."""
+        if self.worker.messages and not (self._has_warned or self.worker.in_thread or self.done()):
+            self._has_warned = True
             logger.warning(
                 "%s: the handler of message %s has not ended after its cancellation, and is cancelled again, because "
                 "%s. This interrupts a `finally` block or a provider that still cleans up",
-                one_line(self.slot.messages[0].name),
-                self.slot.shown_ids(3),
-                why,
-                extra={"message_ids": self.slot.message_ids},
+                one_line(self.worker.messages[0].name),
+                self.worker.format_ids(3),
+                reason,
+                extra={"message_ids": self.worker.message_ids},
             )
 
     def uncancel(self) -> int:
-        left = super().uncancel()
-        if not left:
-            self.slot.uncancel()
-        return left
+        remaining = super().uncancel()
+        if not remaining:
+            self.worker.uncancel()
+        return remaining
 
 
-SLOT: ContextVar[Slot] = ContextVar("streamfw_slot")
+CURRENT_WORKER: ContextVar[WorkerState] = ContextVar("streamfw_slot")
 """The worker that this code runs for. Set once per worker, in the context of its task."""
 
-TURN: ContextVar[int] = ContextVar("streamfw_turn")
+CALL_NUMBER: ContextVar[int] = ContextVar("streamfw_turn")
 """The number of a worker's call. Tasks and threads inherit it, and belong to the current message only if they have the
 current number.
 
-Sharing costs a call. So a worker shares only its first turn, those of batches, and those in which streamfw itself
-starts a thread or task for the handler. Once another task or thread has asked for its messages, it shares every turn.
+Setting it ("sharing") costs a function call. So a worker shares only the number of its first call, those of batches,
+and those in which streamfw itself starts a thread or task for the handler. Once another task or thread has asked for
+its messages, it shares every number.
 """
 
 
-def options_of_call() -> CallOptions:
-    """Return the options that the call of this code's worker has chosen."""
-    slot = SLOT.get(None)
-    return {} if slot is None else slot.options
+def current_call_options() -> CallOptions:
+    """Return the options of the call that this code runs for. They are empty outside a handler."""
+    worker = CURRENT_WORKER.get(None)
+    return {} if worker is None else worker.options
 
 
 def untimed() -> AbstractContextManager[None]:
     """Keep a wait for the store from counting towards the handler's timeout, so that an outage uses no attempt."""
-    slot = SLOT.get(None)
-    return nullcontext() if slot is None else slot.untimed()
+    worker = CURRENT_WORKER.get(None)
+    return nullcontext() if worker is None else worker.untimed()

@@ -1,4 +1,8 @@
-"""Lets the handlers of one subscriber run alone in the process, so that a crash can be blamed on their messages."""
+"""Lets the handlers of one subscriber run alone in the process, so that a crash can be blamed on their messages.
+
+A *suspect* is a message that may have crashed its process before. A source that has one calls `Solo.enter`, which
+pauses the pumps (the loops) of all other subscribers, and `Solo.leave` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +12,17 @@ from contextlib import suppress
 from typing import Protocol
 
 
-class Member(Protocol):
+class SoloMember(Protocol):
     """A pump, as the other pumps of its app see it."""
 
-    def stand_aside(self) -> None:
-        """Begin and fetch nothing until `come_back`. The source cannot undo this with `PumpControl.release`."""
+    def pause_for_solo(self) -> None:
+        """Start and fetch nothing until `resume_after_solo`. The source cannot undo this with `PumpControl.release`."""
 
-    def keep_waiting(self) -> None:
-        """Let the deliveries that now wait for a retry or a limit go on waiting until `come_back`."""
+    def freeze_retries(self) -> None:
+        """Let the deliveries that now wait for a retry or a limit go on waiting until `resume_after_solo`."""
 
-    def come_back(self) -> None:
-        """Continue, unless the source holds the pump."""
+    def resume_after_solo(self) -> None:
+        """Continue, unless the source has paused the pump itself."""
 
     async def quiesce(self, seconds: float) -> bool:
         """See `PumpControl.quiesce`."""
@@ -30,76 +34,84 @@ class Member(Protocol):
         """See `Source.commit_finished`."""
 
 
-class Alone(Protocol):
+class IsolatedSuspects(Protocol):
     """Suspects that are being handled alone. `needs_others` is set when one of them waits for a reply."""
 
     needs_others: asyncio.Event
 
 
 class Solo:
-    """One per run of an app, over all its brokers. Reply queues are no members, because a suspect may need them.
+    """The lock by which one pump runs alone. There is one per run of an app, over all its brokers.
 
-    The source that has entered sets `alone` to learn of requests. `reason`: why it has entered, for the diagnosis.
+    Reply queues are no members, because a suspect may need them.
+
+    - `owner`: the pump that has entered, or None.
+    - `alone`: set by the source that has entered, to learn of requests.
+    - `reason`: why it has entered, for the diagnosis.
     """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._free = asyncio.Event()
-        self._members: list[Member] = []
+        self._has_left = asyncio.Event()
+        self._members: list[SoloMember] = []
         self.owner: object | None = None
-        self.alone: Alone | None = None
+        self.alone: IsolatedSuspects | None = None
         self.reason = ""
-        self._long_runners: dict[int, object] = {}  # deliveries by their `id`
+        self._long_runners: dict[int, object] = {}  # the deliveries of `note_long_runners`, by their `id`
 
-    def join(self, member: Member) -> None:
+    def join(self, member: SoloMember) -> None:
         """Add a pump whose source is open."""
         self._members.append(member)
         if self.holds(member):
-            member.stand_aside()
+            member.pause_for_solo()
 
-    def quit(self, member: Member) -> None:
+    def quit(self, member: SoloMember) -> None:
         """Remove a pump whose handlers have ended."""
-        self._members = [one for one in self._members if one is not member]
+        self._members = [other for other in self._members if other is not member]
 
     async def enter(self, pump: object, patience: float | Callable[[], float], reason: str = "") -> bool:
         """Stop the handlers of all other pumps, until `leave`. Return False if some still run after `patience` seconds.
-        A function is asked for these when it is this pump's turn.
 
-        The entering pump's own waiting retries do not begin either. One pump enters at a time. Finished work is made
+        If `patience` is a function, it is called for the seconds once this pump has the lock.
+
+        The entering pump's own waiting retries do not start either. One pump enters at a time. Finished work is made
         durable, so that a crash does not repeat it.
         """
         await self._lock.acquire()
-        self._free.clear()
+        self._has_left.clear()
         self.owner = pump
         self.reason = reason or "a message that may have killed its process runs apart"
         try:
             others = [member for member in self._members if member is not pump]
             self.keep_retries_waiting()
             for member in others:
-                member.stand_aside()
+                member.pause_for_solo()
             seconds = patience() if callable(patience) else patience
-            quiet = all(await asyncio.gather(*(member.quiesce(seconds) for member in others)))
+            all_ended = all(await asyncio.gather(*(member.quiesce(seconds) for member in others)))
             await asyncio.gather(*(member.commit_finished() for member in self._members))
         except BaseException:
             self.leave()
             raise
-        return quiet
+        return all_ended
 
     def keep_retries_waiting(self) -> None:
-        """Keep the retries that wait in the entered pump from beginning, until `leave`."""
+        """Keep the retries that wait in the entered pump from starting, until `leave`."""
         for member in self._members:
             if member is self.owner:
-                member.keep_waiting()
+                member.freeze_retries()
 
     def note_long_runners(self) -> None:
-        """Note that the handlers that run now have outlasted a wait."""
-        self._long_runners = {id(one): one for member in self._members for one in member.at_work()}
+        """Record the handlers that run now, because they have outlasted a wait.
+
+        `has_long_runner` tells when they end.
+        """
+        self._long_runners = {id(delivery): delivery for member in self._members for delivery in member.at_work()}
 
     @property
     def has_long_runner(self) -> bool:
         """Whether one of the handlers of `note_long_runners` still runs."""
-        at_work = {id(one) for member in self._members for one in member.at_work()}
-        self._long_runners = {key: one for key, one in self._long_runners.items() if key in at_work}
+        at_work = {id(delivery) for member in self._members for delivery in member.at_work()}
+        self._long_runners = {key: delivery for key, delivery in self._long_runners.items() if key in at_work}
         return bool(self._long_runners)
 
     def holds(self, pump: object) -> bool:
@@ -110,10 +122,10 @@ class Solo:
         """Wait at most `seconds` for the next `leave`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._free.wait()
+                await self._has_left.wait()
 
     def note_request(self) -> None:
-        """Note that the app waits for a reply, which may need the handler of another subscriber."""
+        """Record that the app waits for a reply, which may need the handler of another subscriber."""
         if self.alone is not None:
             self.alone.needs_others.set()
 
@@ -121,7 +133,7 @@ class Solo:
         """Let all handlers run again."""
         self.owner = None
         self.alone = None
-        self._free.set()
+        self._has_left.set()
         for member in self._members:
-            member.come_back()
+            member.resume_after_solo()
         self._lock.release()

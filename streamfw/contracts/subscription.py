@@ -1,4 +1,8 @@
-"""A subscriber as its broker sees it. `streamfw.broker` exports these types."""
+"""A subscriber as its broker sees it. `streamfw.broker` exports these types.
+
+A source gets a `Subscription` when it is opened. Its `PumpControl` lets the source steer the *pump*: the loop that
+fetches the subscriber's deliveries, runs their handlers and settles them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ Order = Literal["key", "partition"]
 
 
 class Waiting(NamedTuple):
-    """A delivery that must not begin for `seconds`. With `holds_key`, the later ones of its key must not either."""
+    """A delivery that must not start for `seconds`. With `holds_key`, the later ones of its key must not either."""
 
     delivery: Delivery
     seconds: float = 0.0
@@ -30,7 +34,12 @@ class Waiting(NamedTuple):
 @renamed_method("vouch", "claims_valid_for", look="check")
 @renamed_method("leaves_to_others", "defer_if_busy")
 class PumpControl(Protocol):
-    """The pump of a subscriber, as its source sees it. Costs a comparison per message."""
+    """The pump of a subscriber, as its source sees it. Costs a comparison per message.
+
+    `hold` pauses the pump and `release` resumes it. A delivery has *begun* once its handler was called. *Room* is the
+    capacity to fetch more deliveries. A *template* is a subscriber that stands for many subscriptions, which share its
+    workers.
+    """
 
     solo: Solo
     """Stops the other subscribers of the app while a message runs that may have killed its process."""
@@ -88,7 +97,7 @@ class PumpControl(Protocol):
         towards the prefetch."""
 
     def hold(self) -> None:
-        """Begin no further handlers. Running handlers continue, and queued messages stay queued."""
+        """Pause the pump: start no further handlers. Running handlers continue, and queued messages stay queued."""
 
     async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
         """Wait at most `seconds` until no handler runs and everything is settled. Return whether that is so.
@@ -98,9 +107,12 @@ class PumpControl(Protocol):
         """
 
     def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        """Continue after `hold`. Deliveries that match `drop` have moved to another process. Running ones are marked
-        `lost`, and passed to `cancel_ordered`. The others are dropped without being settled. Return all whose handlers
-        have not begun, because they never will."""
+        """Resume after `hold`.
+
+        Deliveries that match `drop` have moved to another process. Running ones are marked `lost`, and passed to
+        `cancel_ordered`. The others are dropped without being settled. Return all whose handlers have not begun,
+        because they never will.
+        """
 
     def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
         """With an order, cancel the handlers of matching deliveries, because another process may get their keys.
@@ -123,7 +135,7 @@ class PumpControl(Protocol):
         """Remove and return matching deliveries that wait for a retry or a limit, and all that are queued behind them.
         It also works during a drain, but then the deliveries behind may be left to `Source.close`.
 
-        Those that wait for a limit have no pause, because their next owner asks the limit again. `for_room` gives them
+        Those that wait for a limit have no delay, because their next owner asks the limit again. `for_room` gives them
         a short one, or they would come back at once.
         """
 
@@ -132,7 +144,9 @@ class PumpControl(Protocol):
         until the source is closed."""
 
     def postpone(self, delivery: Delivery, seconds: float) -> None:
-        """Let a delivery that `Source.fetch` is about to return wait like a retry, in its place in its lane."""
+        """Let a delivery that `Source.fetch` is about to return wait like a retry, at its position in its lane (the
+        deliveries of its key).
+        """
 
     def keep_retry(self, delivery: Delivery, seconds: float, attempt: int) -> bool:
         """Take back a retry that `Source.settle` has accepted and the broker cannot store. It waits in the process for
@@ -150,8 +164,10 @@ class PumpControl(Protocol):
         """Return whether the calling code runs for one of this pump's handlers."""
 
     def fetch_failure(self) -> None:
-        """Call `Source.fetch` once even without room, because it will raise an error. A pump that is held and full
-        would otherwise never learn of that error."""
+        """Call `Source.fetch` once even without room, because it will raise an error.
+
+        A pump that is paused and full would otherwise never learn of that error.
+        """
 
     def crowded(self, why: str | None) -> None:
         """Report that waiting deliveries fill a limit of the source, which `why` names. Health then fails, and names
@@ -220,7 +236,7 @@ class Subscription:
     - `attempts`: the largest number of attempts. None: no limit.
     - `dead_letter`: the name for dead letters. None: they are discarded.
     - `listed_at`: where the dead letters end up. It differs from `dead_letter` only with ``on_dead_letter=``, whose
-      handler passes them on. In the subscription of that handler, `letters_of` is the one whose letters it gets.
+      handler passes them on. In the subscription of that handler, `letters_of` is the one whose dead letters it gets.
     - `timeout`: seconds that a handler may take.
     - `member`: names this process for people. It is the same for all subscriptions and may be empty, so do not use it
       to identify owners.
@@ -320,7 +336,7 @@ class Subscription:
 @renamed_method("vouch", "claims_valid_for", look="check")
 @renamed_method("leaves_to_others", "defer_if_busy")
 class NoPump:
-    """Used when a source runs without a runtime."""
+    """A `PumpControl` that does nothing, for a source that runs without a runtime."""
 
     source: object = None
     held = (0, 10_000)

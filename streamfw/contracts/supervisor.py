@@ -2,13 +2,14 @@
 
 Theory of operation
     Each source, connection and component has one supervisor, which `supervisor_of` returns. A part of such an owner
-    gets a `child`, and can so end its own tasks earlier. The way in which a task starts says who hears of its error:
+    gets a `Supervisor.child`, so that it can stop its own tasks earlier. The method that starts a task decides who gets
+    its error:
 
         repeat   The step is tried again. An unexpected error is logged, and fails health until the step works.
         spawn    The error is logged, and the owner fails. That ends the app.
         call     The error goes to the callers that await the task.
 
-    The app adds `Supervisor.problem` to the owner's health. It also ends the tasks that are left when the owner has
+    The app adds `Supervisor.problem` to the owner's health. It also cancels the tasks that are left when the owner has
     closed. Tasks that end within one function need no supervisor, and use `asyncio.TaskGroup`.
 """
 
@@ -31,7 +32,7 @@ from streamfw.util.cancellation import ended
 T = TypeVar("T")
 log = logging.getLogger("streamfw")
 _ATTRIBUTE: Final = "_streamfw_supervisor"
-RECOVERED = 5.0  # seconds without an error, after which a step works although it has not returned
+RECOVERY_SECONDS = 5.0  # time without an error, after which a step works although it has not returned
 
 
 class _Done(enum.Enum):
@@ -39,27 +40,32 @@ class _Done(enum.Enum):
 
 
 DONE: Final = _Done.DONE
-Pause: TypeAlias = float | _Done | None
-"""The result of a step: the seconds until the next one, None for the usual pause, or `DONE` after the last one."""
+StepResult: TypeAlias = float | _Done | None
+"""The result of a step: the seconds until the next one, None for the usual interval, or `DONE` after the last one."""
 
 
-class _Trouble(Protocol):
+class _TroubleReporter(Protocol):
+    """Reports an outage and its end, as `streamfw.brokerkit.trouble.Trouble` does."""
+
     def failed(self, error: object) -> None: ...
 
     def worked(self) -> None: ...
 
 
 class Supervisor:
-    """Starts and ends tasks. The name of a task is an activity for health and the log, such as "renewing leases"."""
+    """Starts and stops tasks. The name of a task is an activity for health and the log, such as "renewing leases"."""
 
     def __init__(self, parent: Supervisor | None = None) -> None:
-        self._lineage: tuple[Supervisor, ...] = (self,) if parent is None else (self, *parent._lineage)
+        self._self_and_ancestors: tuple[Supervisor, ...] = (
+            (self,) if parent is None else (self, *parent._self_and_ancestors)
+        )
         self.tasks: set[asyncio.Task[object]] = set()
         """The running tasks, including those of children."""
-        self._repeated: dict[str, asyncio.Task[None]] = {}
-        self._errors: dict[object, tuple[str, float]] = {}  # by task: the text, and until when health shows it
+        self._repeated: dict[str, asyncio.Task[None]] = {}  # the tasks of `repeat`, by name
+        self._step_errors: dict[object, tuple[str, float]] = {}  # by task: the text, and until when health shows it
+        # The text and the error of the first spawned task that has failed.
         self._failure: tuple[str, BaseException] | None = None
-        self._failed: Callable[[BaseException], None] | None = None
+        self._on_failure: Callable[[BaseException], None] | None = None
         self._closed = False
 
     def child(self) -> Supervisor:
@@ -68,7 +74,7 @@ class Supervisor:
 
     def on_failure(self, failed: Callable[[BaseException], None]) -> None:
         """Call `failed` with the error of a spawned task, also if that has failed already."""
-        self._failed = failed
+        self._on_failure = failed
         if self._failure is not None:
             failed(self._failure[1])
 
@@ -76,40 +82,43 @@ class Supervisor:
         """Describe an unexpected error that still matters, or return None. Thread-safe."""
         if failure := self._failure:
             return failure[0]
-        for text, until in list(self._errors.values()):
-            if time.monotonic() < until:
+        for text, shown_until in list(self._step_errors.values()):
+            if time.monotonic() < shown_until:
                 return text
         return None
 
     # -- starting
 
     def call(self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
-        """Run work whose result or error is for the callers that await the task. They may all have left."""
+        """Run work in a task.
+
+        Its result or error is only for the callers that await the task, and there may be none.
+        """
         task = asyncio.create_task(work, name=f"streamfw {name}")
-        for owner in self._lineage:
+        for owner in self._self_and_ancestors:
             owner.tasks.add(task)
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._forget_task)
         return task
 
     def spawn(self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
-        """Run work once. Any error but `BrokerClosed` fails the owner. After `close`, the work does not begin."""
+        """Run work once. Any error but `BrokerClosed` fails the owner. After `close`, the work does not start."""
         task = self.call(name, work)
-        task.add_done_callback(lambda _: self._check(name, task))
-        if any(owner._closed for owner in self._lineage):
+        task.add_done_callback(lambda _: self._fail_owner_on_error(name, task))
+        if any(owner._closed for owner in self._self_and_ancestors):
             task.cancel()
         return task
 
     def repeat(
         self,
         name: str,
-        step: Callable[[], Awaitable[Pause]],
+        step: Callable[[], Awaitable[StepResult]],
         pause: float = 0.0,
         *,
         first: float = 0.0,
         retry: float | None = None,
         limit: float | None = None,
         wake: asyncio.Event | None = None,
-        trouble: _Trouble | None = None,
+        trouble: _TroubleReporter | None = None,
     ) -> asyncio.Task[None]:
         """Repeat a step until it returns `DONE` or raises `BrokerClosed`. If this supervisor already repeats a step of
         that name, only return its task.
@@ -117,44 +126,45 @@ class Supervisor:
         - `pause`, `first`: the seconds between two steps, and before the first one. They may be infinite.
         - `retry`: the seconds after an error. By default they grow from 0.1 to 5.
         - `limit`: the seconds after which a step is cancelled, and counts as `BrokerUnavailable`.
-        - `wake`: ends a pause, except that after an error. It is cleared before each step.
+        - `wake`: ends the wait between two steps, except after an error. It is cleared before each step.
         - `trouble`: a `Trouble` for each `BrokerError` and success. Leave it out if another part reports outages.
         """
 
         async def run() -> None:
             task = asyncio.current_task()
             assert task is not None
-            seconds: Pause = first
+            seconds: StepResult = first
             failures = 0
-            others_had_a_turn = asyncio.Event()
-            others_had_a_turn.set()
+            has_yielded = asyncio.Event()
+            has_yielded.set()
             while seconds is not DONE:
-                await others_had_a_turn.wait()  # neither the step nor its pause may have waited
-                others_had_a_turn.clear()
-                task.get_loop().call_soon(others_had_a_turn.set)
+                # Yield to the event loop, because neither the step nor its wait may have done so.
+                await has_yielded.wait()
+                has_yielded.clear()
+                task.get_loop().call_soon(has_yielded.set)
                 try:
-                    await rest(pause if seconds is None else seconds, None if failures else wake)
+                    await sleep_or_wake(pause if seconds is None else seconds, None if failures else wake)
                     if wake is not None:
                         wake.clear()
-                    seconds = await (step() if limit is None else within(limit, step()))
+                    seconds = await (step() if limit is None else with_timeout(limit, step()))
                 except BrokerClosed:
                     return
                 except (Exception, asyncio.CancelledError) as error:
                     if isinstance(error, asyncio.CancelledError) and task.cancelling():
                         raise  # otherwise the step has only awaited something that was cancelled
-                    seconds = _growing_pause(failures) if retry is None else retry
+                    seconds = _backoff(failures) if retry is None else retry
                     failures += 1
                     if not isinstance(error, BrokerError):
-                        self._note_error(name, task, error, seconds + RECOVERED)
+                        self._record_step_error(name, task, error, seconds + RECOVERY_SECONDS)
                     elif trouble is not None:
                         trouble.failed(error)
                     else:
                         log.debug("%s failed: %s; trying again", name, error)
                 else:
                     failures = 0
-                    if task in self._errors:
+                    if task in self._step_errors:
                         log.info("%s works again", name)
-                        self._clear_error(task)
+                        self._clear_step_error(task)
                     if trouble is not None:
                         trouble.worked()
 
@@ -164,56 +174,57 @@ class Supervisor:
 
     # -- errors
 
-    def _note_error(self, name: str, task: object, error: BaseException, seconds: float) -> None:
+    def _record_step_error(self, name: str, task: object, error: BaseException, seconds: float) -> None:
         """Show an error in health for some time. Log it, unless health shows it already."""
         text = f"{name} failed: {summary_of(error)}"
-        shown, until = self._errors.get(task, ("", 0.0))
-        if text != shown or until < time.monotonic():
+        shown_text, shown_until = self._step_errors.get(task, ("", 0.0))
+        if text != shown_text or shown_until < time.monotonic():
             log.error("%s; trying again", text, exc_info=error)
-        for owner in self._lineage:
-            owner._errors[task] = text, time.monotonic() + seconds
+        for owner in self._self_and_ancestors:
+            owner._step_errors[task] = text, time.monotonic() + seconds
 
-    def _clear_error(self, task: object) -> None:
-        for owner in self._lineage:
-            owner._errors.pop(task, None)
+    def _clear_step_error(self, task: object) -> None:
+        for owner in self._self_and_ancestors:
+            owner._step_errors.pop(task, None)
 
-    def _check(self, name: str, task: asyncio.Task[object]) -> None:
+    def _fail_owner_on_error(self, name: str, task: asyncio.Task[object]) -> None:
+        """If a spawned task has failed, log its error, and pass it to this supervisor and all its ancestors."""
         error = None if task.cancelled() else task.exception()
         if error is None or isinstance(error, BrokerClosed):
             return
         text = f"{name} failed: {summary_of(error)}"
         log.error("%s", text, exc_info=error)
-        for owner in self._lineage:
+        for owner in self._self_and_ancestors:
             owner._failure = owner._failure or (text, error)
-            if owner._failed is not None:
-                owner._failed(error)
+            if owner._on_failure is not None:
+                owner._on_failure(error)
 
-    # -- ending
+    # -- stopping
 
-    def _forget(self, task: asyncio.Task[object]) -> None:
+    def _forget_task(self, task: asyncio.Task[object]) -> None:
         if not task.cancelled():
-            task.exception()  # or asyncio would log it
+            task.exception()  # retrieve it, or asyncio would log it
         name = task.get_name().removeprefix("streamfw ")
         if self._repeated.get(name) is task:
             del self._repeated[name]
-        self._clear_error(task)
-        for owner in self._lineage:
+        self._clear_step_error(task)
+        for owner in self._self_and_ancestors:
             owner.tasks.discard(task)
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until the present tasks have ended by themselves. Return False after `timeout` seconds."""
         if not self.tasks:
             return True
-        _, late = await asyncio.wait(self.tasks, timeout=timeout)
-        return not late
+        _, pending = await asyncio.wait(self.tasks, timeout=timeout)
+        return not pending
 
     async def cancel(self, timeout: float | None = None) -> None:
-        """End the present tasks except the calling one, and wait for them. Further tasks may start afterwards."""
+        """Cancel the present tasks except the calling one, and wait for them. Further tasks may start afterwards."""
         await ended(self.tasks - {asyncio.current_task()}, timeout=timeout)
         self._failure = None
 
     async def close(self, timeout: float | None = None) -> None:
-        """End the tasks for good, as `cancel` does."""
+        """Cancel the tasks as `cancel` does, and let no further spawned task start."""
         self._closed = True
         await self.cancel(timeout)
 
@@ -224,8 +235,8 @@ def supervisor_of(owner: object) -> Supervisor:
     return supervisor or vars(owner).setdefault(_ATTRIBUTE, Supervisor())
 
 
-async def rest(seconds: float, wake: asyncio.Event | None = None) -> None:
-    """Sleep for `seconds`, or until `wake` is set. Without any seconds, other tasks get no turn."""
+async def sleep_or_wake(seconds: float, wake: asyncio.Event | None = None) -> None:
+    """Sleep for `seconds`, or until `wake` is set. With no seconds, return without yielding to the event loop."""
     if seconds <= 0:
         return
     if wake is None and seconds < math.inf:
@@ -235,17 +246,18 @@ async def rest(seconds: float, wake: asyncio.Event | None = None) -> None:
             await (wake or asyncio.Event()).wait()
 
 
-async def within(seconds: float, answer: Awaitable[T]) -> T:
-    """Return an answer of a server. Raises `BrokerUnavailable` after `seconds`."""
-    limit = asyncio.timeout(seconds)
+async def with_timeout(seconds: float, response: Awaitable[T]) -> T:
+    """Await the response of a server. Raises `BrokerUnavailable` after `seconds`."""
+    timeout = asyncio.timeout(seconds)
     try:
-        async with limit:
-            return await answer
+        async with timeout:
+            return await response
     except TimeoutError:
-        if limit.expired():
+        if timeout.expired():
             raise BrokerUnavailable(f"no answer within {seconds:.3g} s") from None
         raise
 
 
-def _growing_pause(failures: int) -> float:
+def _backoff(failures: int) -> float:
+    """Return the seconds until the next try: they double from 0.1 to 5, and are cut by up to half at random."""
     return min(5.0, 0.1 * 2.0 ** min(failures, 6)) * random.uniform(0.5, 1.0)

@@ -1,11 +1,11 @@
 """The contract for unique messages, and for changing messages that still wait.
 
-Each group has its own copy of a message, so the answer is ``kept`` only if the old message waits for all groups. A
+Each group has its own copy of a message, so the result is ``kept`` only if the old message waits for all groups. A
 replacement never overtakes an earlier message with its ``key=``. Cancelling a message ends its window, and rescheduling
 it moves its deadline.
 
-A message whose ``expires=`` has passed keeps no new one out. Nor does its window, if it has expired for every group.
-A message that is kept has its own deadline, because its body may go out of date. Postgres has the same rules in SQL.
+A message whose ``expires=`` has passed keeps no new one out. Nor does its window, if it has expired for every group. A
+message that is kept has its own deadline, because its body may go out of date. Postgres has the same rules in SQL.
 """
 
 from __future__ import annotations
@@ -22,8 +22,13 @@ __all__ = ["UniqueMessages", "placement"]
 
 
 def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_all: bool, in_window: bool) -> Placed:
-    """Decide a request. `known`: the id of the key's last message. `waits`: it waits for some group. `serves_all`: it
-    waits for each group, and not for a retry, whose id an inbox may know."""
+    """Decide whether a unique message is new, replaces the last message of its key, or yields to that one.
+
+    - `known`: the id of the key's last message.
+    - `waits`: that message waits for some group.
+    - `serves_all`: it waits for each group, and not for a retry, whose id an inbox may know.
+    - `in_window`: its ``window=`` is not over yet.
+    """
     if unique.if_waiting == "replace" and waits:
         return Placed("replaced", message_id)
     return Placed("kept", known) if serves_all or in_window else Placed("new", message_id)
@@ -31,10 +36,11 @@ def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_a
 
 def has_expired(headers: Headers, now: float) -> bool:
     """Return whether the ``expires=`` of a waiting message has passed. `now`: seconds since 1970."""
-    return _seconds(headers, DUE, now) + _seconds(headers, EXPIRES, math.inf) < now
+    return _header_seconds(headers, DUE, now) + _header_seconds(headers, EXPIRES, math.inf) < now
 
 
-def _seconds(headers: Headers, name: str, default: float) -> float:
+def _header_seconds(headers: Headers, name: str, default: float) -> float:
+    """Return a header as seconds, or `default` if it is missing or malformed."""
     with suppress(ValueError):
         if 0 <= (seconds := float(headers.raw(name) or b"")) < math.inf:
             return seconds
@@ -46,7 +52,10 @@ class UniqueMessages(Contract):
 
     @abstractmethod
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
-        """Remove a message that still waits at `name`. Return whether there was one. Give one of the two."""
+        """Remove a message that still waits at `name`.
+
+        Return whether there was one. Give either `message_id` or `unique_key`.
+        """
 
     @abstractmethod
     async def reschedule(

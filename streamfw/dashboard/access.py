@@ -1,9 +1,9 @@
-"""Decides who may read and who may change.
+"""Decides which requests may read the dashboard, and which may change something.
 
 Theory of operation
     A *local* dashboard answers only a client on this machine that names a loopback host and came through no proxy. The
-    name matters, because a foreign page can point its own name at 127.0.0.1 (DNS rebinding). A *remote* one answers
-    any client that has the token. A change always needs the token.
+    name matters, because a foreign page can point its own name at 127.0.0.1 (DNS rebinding). A *remote* one answers any
+    client that has the token. A change always needs the token.
 
     A browser exchanges the token for a cookie with a signed expiry, so the token itself is stored nowhere. A form must
     come from the same origin, and carry a value that is derived from the cookie. Sessions that have signed out are
@@ -24,10 +24,10 @@ from starlette.requests import Request
 from streamfw.errors import ConfigError
 from streamfw.observe.http.hosts import host_of, is_loopback
 
-__all__ = ["HEADERS", "SESSION", "Access", "is_loopback"]
+__all__ = ["SECURITY_HEADERS", "SESSION_SECONDS", "Access", "is_loopback"]
 
-SESSION: Final = 12 * 3600  # seconds that a sign-in lasts
-HEADERS: Final = {
+SESSION_SECONDS: Final = 12 * 3600  # how long a sign-in lasts
+SECURITY_HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
@@ -38,10 +38,10 @@ HEADERS: Final = {
     "cross-origin-resource-policy": "same-origin",
     "cache-control": "no-store",
 }
-_OF_PROXIES: Final = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
+_PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 
 
-def _same(given: str, expected: str) -> bool:
+def _equal_in_constant_time(given: str, expected: str) -> bool:
     return hmac.compare_digest(given.encode(errors="replace"), expected.encode(errors="replace"))
 
 
@@ -54,22 +54,25 @@ class Access:
         self._token = token or ""
         self.remote = remote
         self.has_token = bool(token)
-        self._first_expiry = int(time.time()) + SESSION
-        self._ended: dict[str, int] = {}
+        # A session that expires earlier began before this start.
+        self._first_expiry = int(time.time()) + SESSION_SECONDS
+        self._signed_out: dict[str, int] = {}  # session -> its expiry
 
     def admits(self, request: Request) -> bool:
-        """Return whether the request may get any answer."""
+        """Return whether the request may get any response."""
         if self.remote:
             return True
         host = host_of(request.headers.get("host", ""))
-        near = request.client is not None and is_loopback(request.client.host)
+        is_local_client = request.client is not None and is_loopback(request.client.host)
         # Unless it is told otherwise, nginx adds no header and names the loopback host, but it speaks HTTP/1.0.
-        direct = request.scope.get("http_version") != "1.0" and not any(name in request.headers for name in _OF_PROXIES)
-        return is_loopback(host) and near and direct
+        is_direct = request.scope.get("http_version") != "1.0" and not any(
+            name in request.headers for name in _PROXY_HEADERS
+        )
+        return is_loopback(host) and is_local_client and is_direct
 
-    def is_token(self, given: str) -> bool:
+    def is_token(self, candidate: str) -> bool:
         """Return whether this is the token."""
-        return self.has_token and _same(given, self._token)
+        return self.has_token and _equal_in_constant_time(candidate, self._token)
 
     def cookie_name(self, request: Request) -> str:
         """Return a name with the port, because the dashboards on one host share their cookies."""
@@ -78,8 +81,8 @@ class Access:
 
     def new_session(self) -> str:
         """Return the value of a cookie."""
-        session = f"{int(time.time()) + SESSION}.{secrets.token_hex(8)}"
-        return f"{session}.{self._signed('session', session)}"
+        session = f"{int(time.time()) + SESSION_SECONDS}.{secrets.token_hex(8)}"
+        return f"{session}.{self._sign('session', session)}"
 
     def signed_in(self, request: Request) -> bool:
         """Return whether the request has the token, or a valid cookie."""
@@ -87,24 +90,34 @@ class Access:
 
     def sign_out(self, request: Request) -> None:
         """End the session of a request, also for copies of its cookie."""
-        if (found := self._session(request)) is not None:
-            self._ended = {one: expiry for one, expiry in (*self._ended.items(), found) if expiry > time.time()}
+        if (session := self._session(request)) is not None:
+            self._signed_out = {
+                session_id: expiry
+                for session_id, expiry in (*self._signed_out.items(), session)
+                if expiry > time.time()
+            }
 
     def _session(self, request: Request) -> tuple[str, int] | None:
         """Return the valid session of a request, and its expiry."""
         session, _, signature = self._cookie(request).rpartition(".")
-        if not self.has_token or not _same(signature, self._signed("session", session)) or session in self._ended:
+        if (
+            not self.has_token
+            or not _equal_in_constant_time(signature, self._sign("session", session))
+            or session in self._signed_out
+        ):
             return None
         expiry = int(session.partition(".")[0])
         return (session, expiry) if expiry >= self._first_expiry and expiry > time.time() else None
 
     def form_key(self, request: Request) -> str:
         """Return the value that the forms of a signed-in browser carry."""
-        return self._signed("form", self._cookie(request)) if self.signed_in(request) else ""
+        return self._sign("form", self._cookie(request)) if self.signed_in(request) else ""
 
     def may_change(self, request: Request, form_key: str) -> bool:
         """Return whether the request has the token, or comes from a form of a signed-in browser."""
-        return self._has_bearer(request) or (self.signed_in(request) and _same(form_key, self.form_key(request)))
+        return self._has_bearer(request) or (
+            self.signed_in(request) and _equal_in_constant_time(form_key, self.form_key(request))
+        )
 
     @staticmethod
     def is_foreign(request: Request) -> bool:
@@ -118,13 +131,13 @@ class Access:
             return True
 
     def _has_bearer(self, request: Request) -> bool:
-        kind, _, given = request.headers.get("authorization", "").partition(" ")
-        return kind == "Bearer" and self.is_token(given)
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+        return scheme == "Bearer" and self.is_token(credentials)
 
     def _cookie(self, request: Request) -> str:
         return request.cookies.get(self.cookie_name(request), "")
 
-    def _signed(self, purpose: str, text: str) -> str:
+    def _sign(self, purpose: str, text: str) -> str:
         key = self._token.encode(errors="replace")
         message = f"{purpose} {text}".encode(errors="replace")
         return hmac.new(key, message, "sha256").hexdigest()

@@ -1,4 +1,4 @@
-"""Lets one request ask a broker."""
+"""Lends an HTTP request a connection to a broker, and turns the broker's errors into an error page."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ from starlette.exceptions import HTTPException
 from streamfw.broker import Connection
 
 from .brokers import BrokerWatcher
-from .watching import reason_of
+from .watching import describe_error
 
-ANSWER_TIME: Final = 60.0  # seconds for the answer of a broker
+BROKER_TIMEOUT_SECONDS: Final = 60.0
 
 
 @asynccontextmanager
-async def asking(broker: BrokerWatcher, patience: float | None = ANSWER_TIME) -> AsyncIterator[Connection]:
-    """Connect for one request. Turns errors into a page."""
+async def request_connection(
+    broker: BrokerWatcher, timeout_seconds: float | None = BROKER_TIMEOUT_SECONDS
+) -> AsyncIterator[Connection]:
+    """Yield a connection for one request. An error in the block, or a timeout, becomes a page with status 503."""
     try:
-        async with asyncio.timeout(patience), broker.visit() as connection:
+        async with asyncio.timeout(timeout_seconds), broker.lend_connection() as connection:
             yield connection
     except HTTPException:
         raise
     except Exception as error:
-        raise HTTPException(503, f"Broker {broker.url}: {reason_of(error)}") from None
+        raise HTTPException(503, f"Broker {broker.url}: {describe_error(error)}") from None

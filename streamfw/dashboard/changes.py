@@ -1,4 +1,4 @@
-"""The changes that forms ask for. The caller has checked that the request may make them."""
+"""The handlers of the dashboard's forms, by the name of their route. The caller has checked the request's rights."""
 
 from __future__ import annotations
 
@@ -15,38 +15,39 @@ from starlette.responses import Response
 from streamfw.contracts.administration import Retrying
 from streamfw.jobs import Ledger
 from streamfw.jobs.holding import release_purged
-from streamfw.jobs.keys import THEN
+from streamfw.jobs.keys import FINAL_SUFFIX
 
-from .asking import asking
+from .asking import request_connection
 from .discarding import discard_message
-from .letters import change, requeue_all
-from .pages import dead_letters
+from .letters import requeue_all, requeue_or_purge
+from .pages import open_dead_letters
 from .pausing import set_paused
-from .site import AFTER_CHANGE, Site
+from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
 logger = logging.getLogger("streamfw")
-Change: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Response]]
+ChangeHandler: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Response]]
 
 
 async def _change_letters(site: Site, request: Request, form: QueryParams, *, purge: bool) -> Response:
+    """Requeue or purge the dead letters that a confirmation has shown, or requeue all of them."""
     broker = site.broker(form)
     key = site.key(form)
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     try:
-        async with dead_letters(site, form, patience=None, requeues=not purge) as there:
+        async with open_dead_letters(site, form, timeout_seconds=None, requeues=not purge) as letters:
             if "all" in form and not purge:
-                changed = await requeue_all(there)
+                changed = await requeue_all(letters)
             else:
-                changed = await change(there, form.get("shown", "").split(), purge)
+                changed = await requeue_or_purge(letters, form.get("shown", "").split(), purge)
     finally:
         broker.hurry()
     verb = "purged" if purge else "requeued"
     logger.info("dashboard: %d dead letters of %r on %s were %s", changed.done, key.name, broker.url, verb)
-    if site.service.jobs is not None and any(one.message_id.endswith(THEN) for one in changed.purged):
-        async with asking(site.job_store()) as connection:
+    if site.service.jobs is not None and any(letter.message_id.endswith(FINAL_SUFFIX) for letter in changed.purged):
+        async with request_connection(site.job_store()) as connection:
             await release_purged(connection, changed.purged)
-    await site.look(AFTER_CHANGE)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     return site.page(request, "changed", broker=broker, key=key, changed=changed, verb=verb)
 
 
@@ -54,20 +55,20 @@ async def _retry_now(site: Site, request: Request, form: QueryParams) -> Respons
     broker = site.broker(form)
     key = site.key(form)
     message_id = form.get("id", "")
-    async with asking(broker) as connection:
-        done = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
-    if not done:
+    async with request_connection(broker) as connection:
+        retried = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
+    if not retried:
         raise HTTPException(409, "This retry has begun meanwhile, or it waits where the broker cannot end its pause.")
     logger.info("dashboard: message %r of %r on %s is retried now", message_id, key.name, broker.url)
     broker.hurry()
-    await site.look(AFTER_CHANGE)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     return site.redirect(request, "queue", **key._asdict())
 
 
 async def _cancel_job(site: Site, request: Request, form: QueryParams) -> Response:
     store = site.job_store()
     id = form.get("id", "")
-    async with asking(store) as connection:
+    async with request_connection(store) as connection:
         cancelled = await Ledger.of(connection).cancel(id)
     if not cancelled:
         raise HTTPException(409, f"Job {id!r} has ended meanwhile, or does not exist. Nothing was changed.")
@@ -75,7 +76,7 @@ async def _cancel_job(site: Site, request: Request, form: QueryParams) -> Respon
     return site.redirect(request, "jobs", id=id)
 
 
-CHANGES: Final[Mapping[str, Change]] = {
+CHANGES: Final[Mapping[str, ChangeHandler]] = {
     "requeue": partial(_change_letters, purge=False),
     "purge": partial(_change_letters, purge=True),
     "retry": _retry_now,

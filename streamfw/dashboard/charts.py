@@ -8,20 +8,21 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-from .brokers import Queue
-from .history import DAY
-from .rates import Flow
-from .watching import SPAN
+from .brokers import WatchedQueue
+from .history import DAY_SECONDS
+from .rates import SubscriberRates
+from .watching import RECENT_SECONDS
 
-Series: TypeAlias = Sequence[tuple[float, float]]
-SPARK: Final = 40  # points of a small chart
-SPANS: Final = {"10min": SPAN, "1h": 3600.0, "24h": DAY}
-_GAP: Final = 3 * SPAN  # seconds without a reading that interrupt a line
-_SHORTEST: Final = 10.0  # seconds that a chart shows at first
-_SMOOTH: Final = 3  # steps over which a rate is drawn
+Series: TypeAlias = Sequence[tuple[float, float]]  # (time, value), the oldest first
+SPARKLINE_POINTS: Final = 40  # a sparkline is the small chart in a table's row
+# The periods that a page can choose, in seconds.
+SPANS: Final = {"10min": RECENT_SECONDS, "1h": 3600.0, "24h": DAY_SECONDS}
+_GAP_SECONDS: Final = 3 * RECENT_SECONDS  # a longer time without a reading interrupts a line
+_MIN_CHART_SECONDS: Final = 10.0  # the period that a chart shows at first
+_SMOOTHING_STEPS: Final = 3  # steps over which a rate is averaged
 
 
-class Line(NamedTuple):
+class ChartLine(NamedTuple):
     """The path of a series, and that of the area below it. `points`: its readings that are drawn."""
 
     path: str
@@ -30,40 +31,47 @@ class Line(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """`top`: the value at the upper edge. `seconds`: the time from the left edge until now."""
+    """The lines of a chart. `top`: the value at the upper edge. `seconds`: the time from the left edge until now."""
 
-    lines: Sequence[Line]
+    lines: Sequence[ChartLine]
     top: float
     seconds: float
 
 
-def chart(every: Sequence[Series], now: float, most: int = 150, seconds: float | None = None) -> Chart:
-    """Draw the last `seconds` of series on one scale, with at most about `most` points each. Without points, there are
-    no lines. Without `seconds`, the chart begins with its first point, and covers at most `SPAN`."""
-    every = [series for series in every if series]
+def chart(all_series: Sequence[Series], now: float, max_points: int = 150, seconds: float | None = None) -> Chart:
+    """Draw the last `seconds` of series on one scale, with at most about `max_points` points each.
+
+    Without points, there are no lines. Without `seconds`, the chart begins with its first point, and covers at most
+    `RECENT_SECONDS`.
+    """
+    all_series = [series for series in all_series if series]
     if seconds is None:
-        seconds = min(SPAN, max([_SHORTEST, *(now - series[0][0] for series in every)]))
-    thinned = [_peaks(series, now - seconds, seconds / most) for series in every]
+        seconds = min(RECENT_SECONDS, max([_MIN_CHART_SECONDS, *(now - series[0][0] for series in all_series)]))
+    thinned = [_thin_to_peaks(series, now - seconds, seconds / max_points) for series in all_series]
     top = _round_up(max((value for series in thinned for _, value in series), default=0.0))
     lines = []
     for series in thinned:
         path = ""
         area = ""
-        gaps = [at for at, (one, following) in enumerate(pairwise(series), 1) if following[0] - one[0] > _GAP]
+        gaps = [
+            index
+            for index, (point, following) in enumerate(pairwise(series), 1)
+            if following[0] - point[0] > _GAP_SECONDS
+        ]
         for begin, end in pairwise((0, *gaps, len(series))):
             points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in series[begin:end]]
             points.insert(0, (points[0][0] - 1, points[0][1]))  # a single reading is visible too
-            part = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
-            path = path + part
-            area = f"{area}{part}V100H{points[0][0]:.1f}Z"
-        lines.append(Line(path, area, series))
+            segment = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
+            path = path + segment
+            area = f"{area}{segment}V100H{points[0][0]:.1f}Z"
+        lines.append(ChartLine(path, area, series))
     return Chart(lines, top, seconds)
 
 
-def _peaks(series: Series, since: float, width: float) -> Series:
-    """Return the highest point of each `width` seconds, and the last one."""
-    slots = groupby((one for one in series[:-1] if one[0] >= since), lambda one: one[0] // width)
-    return [*(max(slot, key=lambda one: one[1]) for _, slot in slots), series[-1]]
+def _thin_to_peaks(series: Series, since: float, bucket_seconds: float) -> Series:
+    """Return the highest point of each `bucket_seconds` seconds, and the last one."""
+    buckets = groupby((point for point in series[:-1] if point[0] >= since), lambda point: point[0] // bucket_seconds)
+    return [*(max(bucket, key=lambda point: point[1]) for _, bucket in buckets), series[-1]]
 
 
 def _round_up(value: float) -> float:
@@ -72,60 +80,61 @@ def _round_up(value: float) -> float:
     return next(unit * step for step in (1, 2, 3, 4, 5, 6, 8, 10, 20) if unit * step >= value)
 
 
-def depth_sparks(queue: Queue) -> tuple[Chart, Chart]:
+def depth_sparks(queue: WatchedQueue) -> tuple[Chart, Chart]:
     """Return small charts of a queue's waiting messages and of their age, up to its last reading."""
-    return _sparks(queue, queue.points[-1].at if queue.points else 0.0)
+    return _cached_sparks(queue, queue.points[-1].at if queue.points else 0.0)
 
 
-def depth_series(queues: Iterable[Queue]) -> tuple[Series, Series]:
+def depth_series(queues: Iterable[WatchedQueue]) -> tuple[Series, Series]:
     """Return the sum of the waiting messages, and the largest age. Each broker's last reading counts until its next."""
-    some = tuple(queue for queue in queues if queue.points)
-    return _sums(some, frozenset(queue.points[-1].at for queue in some))
+    with_readings = tuple(queue for queue in queues if queue.points)
+    return _cached_depth_series(with_readings, frozenset(queue.points[-1].at for queue in with_readings))
 
 
 # The times of the readings are in the keys of the caches, so all viewers share the work of one reading.
 
 
 @lru_cache(maxsize=1024)
-def _sparks(queue: Queue, read_at: float) -> tuple[Chart, Chart]:
-    counts = [(one.at, one.waiting or 0) for one in queue.points]
-    ages = [(one.at, one.oldest) for one in queue.points if one.oldest is not None]
-    return chart([counts], read_at, SPARK), chart([ages], read_at, SPARK)
+def _cached_sparks(queue: WatchedQueue, read_at: float) -> tuple[Chart, Chart]:
+    counts = [(point.at, point.waiting or 0) for point in queue.points]
+    ages = [(point.at, point.oldest) for point in queue.points if point.oldest is not None]
+    return chart([counts], read_at, SPARKLINE_POINTS), chart([ages], read_at, SPARKLINE_POINTS)
 
 
 @lru_cache(maxsize=8)
-def _sums(queues: tuple[Queue, ...], read_at: frozenset[float]) -> tuple[Series, Series]:
+def _cached_depth_series(queues: tuple[WatchedQueue, ...], read_at: frozenset[float]) -> tuple[Series, Series]:
+    # (time, broker) -> (the sum of waiting messages, the largest age).
     readings: dict[tuple[float, str], tuple[int, float | None]] = {}
     for queue in queues:
         for at, waiting, oldest in queue.history:
             count, longest = readings.get((at, queue.key.broker), (0, None))
             readings[at, queue.key.broker] = count + (waiting or 0), max(oldest or 0.0, longest) if longest else oldest
-    last: dict[str, tuple[int, float | None]] = {}
+    latest_by_broker: dict[str, tuple[int, float | None]] = {}
     counts = list[tuple[float, float]]()
     ages = list[tuple[float, float]]()
     for at, broker in sorted(readings):
-        last[broker] = readings[at, broker]
-        counts.append((at, sum(count for count, _ in last.values())))
-        if known := [oldest for _, oldest in last.values() if oldest is not None]:
-            ages.append((at, max(known)))
+        latest_by_broker[broker] = readings[at, broker]
+        counts.append((at, sum(count for count, _ in latest_by_broker.values())))
+        if known_ages := [oldest for _, oldest in latest_by_broker.values() if oldest is not None]:
+            ages.append((at, max(known_ages)))
     return counts, ages
 
 
-def flow_series(flow: Flow) -> tuple[Series, Series]:
+def flow_series(flow: SubscriberRates) -> tuple[Series, Series]:
     """Return the handled messages and the failed attempts per second."""
-    return _rates(flow, flow.recent.at)
+    return _cached_flow_series(flow, flow.recent.at)
 
 
 @lru_cache(maxsize=256)
-def _rates(flow: Flow, read_at: float) -> tuple[Series, Series]:
+def _cached_flow_series(flow: SubscriberRates, read_at: float) -> tuple[Series, Series]:
     steps = list(flow.history)
     handled = list[tuple[float, float]]()
     failed = list[tuple[float, float]]()
     for end, step in enumerate(steps, 1):
-        some = steps[max(0, end - _SMOOTH) : end] if step.seconds < _SHORTEST else [step]
-        seconds = sum(one.seconds for one in some)
-        handled.append((step.at, sum(one.handled for one in some) / seconds))
-        failed.append((step.at, sum(one.failed for one in some) / seconds))
+        window = steps[max(0, end - _SMOOTHING_STEPS) : end] if step.seconds < _MIN_CHART_SECONDS else [step]
+        seconds = sum(sample.seconds for sample in window)
+        handled.append((step.at, sum(sample.handled for sample in window) / seconds))
+        failed.append((step.at, sum(sample.failed for sample in window) / seconds))
     for series in (handled, failed) if steps else ():  # the first rate holds from the first report
         series.insert(0, (steps[0].at - steps[0].seconds, series[0][1]))
     return handled, failed

@@ -14,14 +14,14 @@ from streamfw.broker import Subscription
 from streamfw.contracts.administration import Discarding
 from streamfw.discarding import discard, refusal
 from streamfw.errors import Unsupported
-from streamfw.observe.findings import sentence
+from streamfw.observe.findings import as_sentence
 from streamfw.observe.outbox_queues import outbox_wait
 
-from .asking import ANSWER_TIME, asking
-from .brokers import BrokerWatcher, Queue
+from .asking import BROKER_TIMEOUT_SECONDS, request_connection
+from .brokers import BrokerWatcher, WatchedQueue
 from .problems import retries_of
 from .service import QueueKey
-from .site import AFTER_CHANGE, Site
+from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
 logger = logging.getLogger("streamfw")
 
@@ -35,71 +35,74 @@ def can_discard(broker: BrokerWatcher, key: QueueKey) -> bool:
 
 
 async def message(site: Site, request: Request) -> Response:
-    """The confirmation: the message, its broker, and what can be done with it."""
+    """Render the confirmation page: the message, its broker, and what can be done with it."""
     query = request.query_params
-    broker, queue = await _queue_of(site, query)
-    subscription = _subscription(broker, queue.key)
+    broker, queue = await _require_queue(site, query)
+    subscription = _subscription_with_dead_letter(broker, queue.key)
     id = query.get("id", "")
-    flows = [flow for one, flow in site.processes.rates.flows.items() if one.queue == queue.key]
-    retry = next((one for one in retries_of(queue, flows) if one.message_id == id), None)
-    async with asking(broker) as connection:
-        why_not = refusal(connection, subscription, one=True)
-        why_no_letter = refusal(connection, subscription, dead_letter=True)
-    if why_not is not None:
-        raise HTTPException(409, sentence(why_not))
-    letters_at = subscription.listed_at if why_no_letter is None else None
+    flows = [flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == queue.key]
+    retry = next((candidate for candidate in retries_of(queue, flows) if candidate.message_id == id), None)
+    async with request_connection(broker) as connection:
+        discard_refusal = refusal(connection, subscription, one=True)
+        dead_letter_refusal = refusal(connection, subscription, dead_letter=True)
+    if discard_refusal is not None:
+        raise HTTPException(409, as_sentence(discard_refusal))
+    letters_at = subscription.listed_at if dead_letter_refusal is None else None
     is_handled = letters_at not in (None, subscription.dead_letter)
-    letter = {"letters_at": letters_at, "letter_is_handled": is_handled}
-    return site.page(request, "message", broker=broker, key=queue.key, id=id, retry=retry, **letter)
+    letter_values = {"letters_at": letters_at, "letter_is_handled": is_handled}
+    return site.page(request, "message", broker=broker, key=queue.key, id=id, retry=retry, **letter_values)
 
 
 async def discard_message(site: Site, request: Request, form: QueryParams, *, dead_letter: bool) -> Response:
-    """Make the confirmed change. `force` is in the form of a retry, because a worker may hold it while it waits."""
-    broker, queue = await _queue_of(site, form)
+    """Discard the message or make it a dead letter, as confirmed.
+
+    The form for a message that waits for its retry has `force`, because a worker may hold that message meanwhile.
+    """
+    broker, queue = await _require_queue(site, form)
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     key = queue.key
     id = form.get("id", "")
     force = "force" in form
-    subscription = _subscription(broker, key)
+    subscription = _subscription_with_dead_letter(broker, key)
     app = site.service.app
     built = None if app is None else app.build()
     try:
-        async with asking(broker) as connection:
+        async with request_connection(broker) as connection:
             try:
                 removed = await discard(connection, subscription, id, dead_letter=dead_letter, built=built, force=force)
             except Unsupported as error:
-                raise HTTPException(409, f"{sentence(str(error))} Nothing was changed.") from None
+                raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
     finally:
         broker.hurry()
     if not removed.count:
-        why = "A worker has this message." if removed.claimed else "This message no longer waits."
-        raise HTTPException(409, " ".join([why, *removed.notes, "Nothing was changed."]))
+        reason = "A worker has this message." if removed.claimed else "This message no longer waits."
+        raise HTTPException(409, " ".join([reason, *removed.notes, "Nothing was changed."]))
     verb = "made a dead letter" if dead_letter else "discarded"
     logger.info("dashboard: message %r of group %r of %r on %s was %s", id, key.group, key.name, broker.url, verb)
-    await site.look(AFTER_CHANGE)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     letters_at = subscription.listed_at if dead_letter else None
     return site.page(request, "discarded", key=key, id=id, verb=verb, removed=removed, letters_at=letters_at)
 
 
-async def _queue_of(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, Queue]:
-    """Refuses the queues that the dashboard does not show, or in which it discards nothing."""
+async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, WatchedQueue]:
+    """Return the broker and queue that a request names. Refuses a queue that is not shown, or allows no discarding."""
     broker = site.broker(values)
     key = site.key(values)
-    broker.want()
-    await broker.ready(ANSWER_TIME)
+    broker.record_viewer()
+    await broker.wait_for_reading(BROKER_TIMEOUT_SECONDS)
     if key not in broker.queues:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
     if not can_discard(broker, key):
-        why = "It is an outbox or has dead letters, or its broker cannot do that."
-        raise HTTPException(409, f"The dashboard discards no message of {key.name!r}. {why}")
+        reason = "It is an outbox or has dead letters, or its broker cannot do that."
+        raise HTTPException(409, f"The dashboard discards no message of {key.name!r}. {reason}")
     if not values.get("id"):
         raise HTTPException(400, "The id of a message is needed.")
     return broker, broker.queues[key]
 
 
-def _subscription(broker: BrokerWatcher, key: QueueKey) -> Subscription:
-    """Without the app's subscription, dead letters go to the usual name."""
+def _subscription_with_dead_letter(broker: BrokerWatcher, key: QueueKey) -> Subscription:
+    """Return the app's subscription to a queue. Without one, return one whose dead letters go to the usual name."""
     subscription = broker.subscription_of(key)
     if subscription in broker.place.subscriptions:
         return subscription

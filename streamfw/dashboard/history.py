@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, Generic, Protocol, TypeVar
 
-from .watching import SPAN
+from .watching import RECENT_SECONDS
 
-DAY: Final = 86_400.0
+DAY_SECONDS: Final = 86_400.0
 # The age up to which readings stay in each tier, and the seconds that one of them covers there.
-_TIERS: Final = ((SPAN, 0.0), (7200.0, 60.0), (DAY, 600.0))
+_TIERS: Final = ((RECENT_SECONDS, 0.0), (7200.0, 60.0), (DAY_SECONDS, 600.0))
 
 
 class _Reading(Protocol):
@@ -23,7 +23,10 @@ R = TypeVar("R", bound=_Reading)
 
 
 class History(Generic[R]):
-    """Iterates from the oldest reading. `merge` makes one of an earlier and a later one, at the time of the later."""
+    """A series of readings, such as a queue's depths. Iterating starts at the oldest.
+
+    `merge` combines an earlier and a later reading into one, at the time of the later. `recent` has the unmerged ones.
+    """
 
     def __init__(self, merge: Callable[[R, R], R]) -> None:
         self._merge = merge
@@ -31,14 +34,17 @@ class History(Generic[R]):
         self.recent = self._tiers[0]
 
     def add(self, reading: R) -> None:
-        """Note a reading. The last two stay `recent` at any age, because a trend needs them."""
+        """Record a reading, and move those that have aged into the next tier.
+
+        The last two stay `recent` at any age, because a trend needs them.
+        """
         arriving = [reading]
-        for tier, (age, width) in zip(self._tiers, _TIERS, strict=True):
-            for one in arriving:
-                same = width and tier and tier[-1].at // width == one.at // width
-                tier.append(self._merge(tier.pop(), one) if same else one)
+        for tier, (max_age, bucket_seconds) in zip(self._tiers, _TIERS, strict=True):
+            for moved in arriving:
+                is_same_bucket = bucket_seconds and tier and tier[-1].at // bucket_seconds == moved.at // bucket_seconds
+                tier.append(self._merge(tier.pop(), moved) if is_same_bucket else moved)
             arriving = []
-            while len(tier) > (2 if tier is self.recent else 0) and tier[0].at < reading.at - age:
+            while len(tier) > (2 if tier is self.recent else 0) and tier[0].at < reading.at - max_age:
                 arriving.append(tier.popleft())
 
     def __iter__(self) -> Iterator[R]:

@@ -1,5 +1,8 @@
-"""The pages. Those that refresh themselves show only the last readings, except for `jobs` and `schedules`.
-The others ask once."""
+"""The handlers of the dashboard's pages. A function's name is also its page's URL (see `PAGES`), so it must stay.
+
+Each renders a template of the same name. Pages that refresh themselves show only the last readings of the watchers,
+except for `jobs` and `schedules`. The other pages query their broker once. A letter is a dead letter.
+"""
 
 from __future__ import annotations
 
@@ -17,156 +20,201 @@ from starlette.responses import Response
 
 from streamfw.contracts.administration import Administration, DeadLetters, MessageHistory, Retrying
 from streamfw.jobs import Ledger
-from streamfw.jobs.actions import is_letter_of, read_jobs
-from streamfw.jobs.requeues import reopening
+from streamfw.jobs.actions import is_dead_letter_of, read_jobs
+from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import Message
-from streamfw.observe.error_groups import by_error
+from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import group_of
 from streamfw.outbox.outbox import queue_of
 
-from .asking import ANSWER_TIME, asking
-from .brokers import Queue
+from .asking import BROKER_TIMEOUT_SECONDS, request_connection
+from .brokers import WatchedQueue
 from .discarding import can_discard, message
-from .drawing import drawing_of
+from .drawing import lay_out_service
 from .jobs import jobs
-from .letters import MOST, browse, chosen_by, find, fingerprint, to_confirm
-from .pausing import keeper_of
+from .letters import MAX_LETTERS_READ, browse, filter_by_query, find_letter, fingerprint, letters_to_confirm
+from .pausing import pause_store_of
 from .problems import problems_of, retries_of
-from .rates import Flow
+from .rates import SubscriberRates
 from .schedules import run, schedules
 from .selection import selected
 from .site import Site
 
-Page: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
-_ROWS: Final = 50  # queues on the first screen
-_MESSAGES: Final = 20
-_LETTERS: Final = 50  # on a page
+PageHandler: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
+_OVERVIEW_ROWS: Final = 50  # queues on the first screen
+_WAITING_MESSAGES_SHOWN: Final = 20
+_ROWS_PER_PAGE: Final = 50  # dead letters, running handlers or retries
 
 
 @asynccontextmanager
-async def dead_letters(
-    site: Site, values: Mapping[str, str], patience: float | None = ANSWER_TIME, requeues: bool = False
+async def open_dead_letters(
+    site: Site,
+    values: Mapping[str, str],
+    timeout_seconds: float | None = BROKER_TIMEOUT_SECONDS,
+    requeues: bool = False,
 ) -> AsyncIterator[DeadLetters]:
     """Yield the dead letters that a query or a form names. Refuses other queues, which must not be emptied here."""
     broker = site.broker(values)
     name = values.get("name", "")
     subscriptions = broker.place.subscriptions
-    shown = name.isprintable() if site.service.app is None else any(one.name == name for one in subscriptions)
-    if not any(one.dead_letter == name for one in subscriptions) and not (shown and name.endswith(".dead")):
+    is_known = (
+        name.isprintable()
+        if site.service.app is None
+        else any(subscription.name == name for subscription in subscriptions)
+    )
+    if not any(subscription.dead_letter == name for subscription in subscriptions) and not (
+        is_known and name.endswith(".dead")
+    ):
         raise HTTPException(404, f"{name!r} is not a queue of dead letters.")
-    async with asking(broker, patience) as connection, AsyncExitStack() as stack:
-        records = connection
+    async with request_connection(broker, timeout_seconds) as connection, AsyncExitStack() as stack:
+        store_connection = connection
         if requeues and site.service.jobs not in (None, broker.name):
-            with suppress(HTTPException):  # while the store is away, a job stays dead until it begins
-                records = await stack.enter_async_context(asking(site.job_store(), patience))
-        yield reopening(await Administration.of(connection).dead_letters(name), records)
+            with suppress(HTTPException):  # while the store is unreachable, a job stays dead until it starts
+                store_connection = await stack.enter_async_context(
+                    request_connection(site.job_store(), timeout_seconds)
+                )
+        yield with_job_reopening(await Administration.of(connection).dead_letters(name), store_connection)
 
 
 async def overview(site: Site, request: Request) -> Response:
-    """The problems, and the queues, the longest waiting first."""
-    queues = [one for one in site.queues if not one.depth.dead_letters]
-    wanted = request.query_params.get("q", "").strip()
-    found = [one for one in queues if wanted.lower() in f"{one.key.name} {one.key.group}".lower()]
-    troubled = {one.queue for one in problems_of(site.brokers, site.processes, site.late, time.time())}
-    found.sort(key=lambda one: _urgency(one, site.late, one.key in troubled))
-    rows = found if "all" in request.query_params else found[:_ROWS]
-    return site.page(request, "overview", queues=queues, rows=rows, found=len(found), wanted=wanted, dead=_dead(site))
+    """Render the problems, and the queues, the longest waiting first."""
+    queues = [watched for watched in site.queues if not watched.depth.dead_letters]
+    search = request.query_params.get("q", "").strip()
+    matching = [watched for watched in queues if search.lower() in f"{watched.key.name} {watched.key.group}".lower()]
+    troubled = {problem.queue for problem in problems_of(site.brokers, site.processes, site.late, time.time())}
+    matching.sort(key=lambda watched: _urgency(watched, site.late, watched.key in troubled))
+    rows = matching if "all" in request.query_params else matching[:_OVERVIEW_ROWS]
+    return site.page(
+        request,
+        "overview",
+        queues=queues,
+        rows=rows,
+        found=len(matching),
+        wanted=search,
+        dead=_dead_letter_queues(site),
+    )
 
 
-def _urgency(queue: Queue, late: float, has_problem: bool) -> tuple[float, bool]:
-    """Healthy queues keep their places, so that rows do not jump under the pointer."""
+def _urgency(queue: WatchedQueue, late: float, has_problem: bool) -> tuple[float, bool]:
+    """Return the sort key of a queue: late ones first by age, then stopped or troubled ones.
+
+    Healthy queues keep their positions, so that rows do not jump under the pointer.
+    """
     depth = queue.depth
-    stopped = depth.paused or not depth.group or bool(depth.waiting and depth.consumers == 0)
-    return -(depth.oldest or 0.0) if (depth.oldest or 0.0) > late else 0.0, not (stopped or has_problem)
+    is_stopped = depth.paused or not depth.group or bool(depth.waiting and depth.consumers == 0)
+    return -(depth.oldest or 0.0) if (depth.oldest or 0.0) > late else 0.0, not (is_stopped or has_problem)
 
 
-def _dead(site: Site) -> list[Queue]:
+def _dead_letter_queues(site: Site) -> list[WatchedQueue]:
     """Return one queue for each name with dead letters, because each of its groups has a copy of them."""
-    found = sorted((one for one in site.queues if one.depth.dead_letters), key=lambda one: one.depth.waiting or 0)
-    return [one for one in reversed({one.key[:2]: one for one in found}.values()) if one.depth.waiting]
+    by_depth = sorted(
+        (watched for watched in site.queues if watched.depth.dead_letters),
+        key=lambda watched: watched.depth.waiting or 0,
+    )
+    return [
+        watched
+        for watched in reversed({watched.key[:2]: watched for watched in by_depth}.values())
+        if watched.depth.waiting
+    ]
 
 
 async def queue(site: Site, request: Request) -> Response:
-    """One queue."""
+    """Render one queue, with its subscribers, running handlers and retries."""
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
     if key not in broker.queues and broker.read_at is not None:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}. It may have been removed.")
-    flows = {one: flow for one, flow in site.processes.rates.flows.items() if one.queue == key}
-    can = {"pause": keeper_of(site, key) is not None, "history": broker.place.broker.offers(MessageHistory)}
-    can["retry"] = broker.place.broker.offers(Retrying)
-    can["discard"] = can_discard(broker, key)
-    found = broker.queues.get(key)
+    flows = {subscriber: flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == key}
+    actions = {"pause": pause_store_of(site, key) is not None, "history": broker.place.broker.offers(MessageHistory)}
+    actions["retry"] = broker.place.broker.offers(Retrying)
+    actions["discard"] = can_discard(broker, key)
+    watched = broker.queues.get(key)
     running = [handler for flow in flows.values() for process in flow.now for handler in process.handlers]
     running.sort(key=lambda handler: -handler.seconds)
-    lists = {"running": running[:_LETTERS], "retries": retries_of(found, flows.values())[:_LETTERS] if found else []}
-    return site.page(request, "queue", broker=broker, key=key, queue=found, flows=flows, can=can, **lists)
+    lists = {
+        "running": running[:_ROWS_PER_PAGE],
+        "retries": retries_of(watched, flows.values())[:_ROWS_PER_PAGE] if watched else [],
+    }
+    return site.page(request, "queue", broker=broker, key=key, queue=watched, flows=flows, can=actions, **lists)
 
 
 async def waiting(site: Site, request: Request) -> Response:
-    """The first waiting messages of a queue, unless looking at them changes them."""
+    """Render the first waiting messages of a queue, unless peeking would count as a delivery."""
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
-    await broker.ready(ANSWER_TIME)
+    await broker.wait_for_reading(BROKER_TIMEOUT_SECONDS)
     if key not in broker.queues:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
-    async with asking(broker) as connection:
+    async with request_connection(broker) as connection:
         administration = Administration.of(connection)
-        harmful = getattr(administration, "peek_delivers", False)  # a broker may have only the methods
-        found = None if harmful else await administration.peek(broker.subscription_of(key), _MESSAGES)
-    return site.page(request, "waiting", key=key, found=found, can_discard=can_discard(broker, key))
+        peek_delivers = getattr(administration, "peek_delivers", False)  # a broker may have only the methods
+        messages = (
+            None if peek_delivers else await administration.peek(broker.subscription_of(key), _WAITING_MESSAGES_SHOWN)
+        )
+    return site.page(request, "waiting", key=key, found=messages, can_discard=can_discard(broker, key))
 
 
 async def history(site: Site, request: Request) -> Response:
-    """The finished messages of a name, by their id or key."""
+    """Render the finished messages of a queue or topic, selected by their id or key."""
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
     message_id, message_key = (request.query_params.get(name) or None for name in ("id", "key"))
-    async with asking(broker) as connection:
-        found = await MessageHistory.of(connection).history(key.name, message_id=message_id, key=message_key)
-    return site.page(request, "history", key=key, found=found, message_id=message_id, message_key=message_key)
+    async with request_connection(broker) as connection:
+        finished = await MessageHistory.of(connection).history(key.name, message_id=message_id, key=message_key)
+    return site.page(request, "history", key=key, found=finished, message_id=message_id, message_key=message_key)
 
 
 async def subscribers(site: Site, request: Request) -> Response:
-    """Rates, failures and durations, and the processes that they come from."""
-    flows = {one: Flow() for one in site.service.subscribers} | site.processes.rates.flows
+    """Render the subscribers' rates, failures and durations, and the processes that they come from."""
+    flows = {subscriber: SubscriberRates() for subscriber in site.service.subscribers} | site.processes.rates.flows
     return site.page(request, "subscribers", flows=flows)
 
 
 async def service(site: Site, request: Request) -> Response:
-    """The drawing."""
-    drawing = drawing_of(site.service, site.brokers, site.processes.rates.flows)
+    """Render the diagram of publishers, queues and subscribers."""
+    drawing = lay_out_service(site.service, site.brokers, site.processes.rates.flows)
     counts = Counter[tuple[str, str]]()
-    for one in site.queues:
-        counts[one.key[:2]] += one.depth.waiting or 0
-    return site.page(request, "service", drawing=drawing, keys={one.key for one in site.queues}, waiting=counts)
+    for watched in site.queues:
+        counts[watched.key[:2]] += watched.depth.waiting or 0
+    return site.page(request, "service", drawing=drawing, keys={watched.key for watched in site.queues}, waiting=counts)
 
 
 async def brokers(site: Site, request: Request) -> Response:
-    """Each broker with its own tables, and the outbox."""
-    outbox = [one for one in site.queues if one.key.name.startswith(queue_of("")) and not one.depth.dead_letters]
+    """Render each broker with its own tables, and the outbox."""
+    outbox = [
+        watched
+        for watched in site.queues
+        if watched.key.name.startswith(queue_of("")) and not watched.depth.dead_letters
+    ]
     return site.page(request, "brokers", outbox=outbox)
 
 
 async def dead(site: Site, request: Request) -> Response:
-    """The names that have dead letters."""
-    return site.page(request, "dead", dead=_dead(site))
+    """Render the names that have dead letters."""
+    return site.page(request, "dead", dead=_dead_letter_queues(site))
 
 
 async def letters(site: Site, request: Request) -> Response:
-    """The errors of the dead letters that match a search, and one page of these letters."""
+    """Render the errors of the dead letters that match a search, and one page of these letters."""
     query = request.query_params
-    async with dead_letters(site, query) as there:
-        read, more = await browse(there)
+    async with open_dead_letters(site, query) as source:
+        all_read, has_more = await browse(source)
     # In a thread, because the app may run in this event loop.
-    found = await asyncio.to_thread(chosen_by, read, query)
-    groups = await asyncio.to_thread(by_error, found)
-    pages = max(1, math.ceil(len(found) / _LETTERS))
-    wanted = query.get("page", "")[:9]
-    number = min(max(1, int(wanted)), pages) if wanted.isdecimal() else 1
-    values = {"groups": groups, "count": len(found), "read": len(read), "more": more, "number": number, "pages": pages}
+    matching = await asyncio.to_thread(filter_by_query, all_read, query)
+    groups = await asyncio.to_thread(group_by_error, matching)
+    pages = max(1, math.ceil(len(matching) / _ROWS_PER_PAGE))
+    requested_page = query.get("page", "")[:9]
+    page_number = min(max(1, int(requested_page)), pages) if requested_page.isdecimal() else 1
+    values = {
+        "groups": groups,
+        "count": len(matching),
+        "read": len(all_read),
+        "more": has_more,
+        "number": page_number,
+        "pages": pages,
+    }
     values |= {
-        "rows": found[(number - 1) * _LETTERS :][:_LETTERS],
+        "rows": matching[(page_number - 1) * _ROWS_PER_PAGE :][:_ROWS_PER_PAGE],
         "q": query.get("q") or None,
         "error": query.get("error"),
     }
@@ -174,49 +222,65 @@ async def letters(site: Site, request: Request) -> Response:
 
 
 async def letter(site: Site, request: Request) -> Response:
-    """One dead letter with its headers and body: that with a fingerprint, or that of a job."""
+    """Render one dead letter with its headers and body: that with a fingerprint, or that of a job."""
     query = request.query_params
     record = None
     id_key = query.get("id")
     if "job" in query:
-        async with asking(site.job_store()) as connection:
+        async with request_connection(site.job_store()) as connection:
             id_key = await Ledger.of(connection).key_of(query["job"])
-            record = next((one for one, _ in await read_jobs(connection, [id_key])), None)
+            record = next((job_record for job_record, _ in await read_jobs(connection, [id_key])), None)
 
-    def is_wanted(one: Message) -> bool:
+    def is_wanted(candidate: Message) -> bool:
         if "job" in query:
-            return record is not None and is_letter_of(one, record)
-        return fingerprint(one) == query.get("letter")
+            return record is not None and is_dead_letter_of(candidate, record)
+        return fingerprint(candidate) == query.get("letter")
 
-    async with dead_letters(site, query) as there:
-        found, has_more = await find(there, id_key, is_wanted)
-    if found is None and has_more:
-        raise HTTPException(404, f"This letter is not among the oldest {MOST:,}. Look with `streamfw dlq show --id`.")
-    if found is None:
+    async with open_dead_letters(site, query) as source:
+        wanted_letter, has_more = await find_letter(source, id_key, is_wanted)
+    if wanted_letter is None and has_more:
+        raise HTTPException(
+            404, f"This letter is not among the oldest {MAX_LETTERS_READ:,}. Look with `streamfw dlq show --id`."
+        )
+    if wanted_letter is None:
         raise HTTPException(404, "This letter is no longer there. It was requeued or purged.")
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
-    return site.page(request, "letter", key=key, letter=found, history=broker.place.broker.offers(MessageHistory))
+    return site.page(
+        request, "letter", key=key, letter=wanted_letter, history=broker.place.broker.offers(MessageHistory)
+    )
 
 
 async def confirm(site: Site, request: Request) -> Response:
-    """The letters that a requeue or a purge would change, and their broker."""
+    """Render the confirmation of a requeue or a purge: the letters that it would change, and their broker."""
     query = request.query_params
-    async with dead_letters(site, query) as there:
+    async with open_dead_letters(site, query) as source:
         if "all" in query:
             return site.page(request, "confirm_all", broker=site.broker(query), key=site.key(query))
-        found, others = await to_confirm(there, query)
-    groups, shown = await asyncio.to_thread(lambda: (by_error(found), " ".join(map(fingerprint, found))))
-    values = {"found": found, "groups": groups, "shown": shown, "others": others, "purge": query.get("do") == "purge"}
+        affected, same_id_count = await letters_to_confirm(source, query)
+    groups, fingerprints = await asyncio.to_thread(
+        lambda: (group_by_error(affected), " ".join(map(fingerprint, affected)))
+    )
+    values = {
+        "found": affected,
+        "groups": groups,
+        "shown": fingerprints,
+        "others": same_id_count,
+        "purge": query.get("do") == "purge",
+    }
     broker = site.broker(query)
-    mine = {one.group for one in broker.place.subscriptions}
-    foreign = Counter(group for one in found if (group := group_of(one)) and mine and group not in mine)
-    return site.page(request, "confirm", broker=broker, key=site.key(query), foreign=foreign, **values)
+    app_groups = {subscription.group for subscription in broker.place.subscriptions}
+    foreign_groups = Counter(
+        group
+        for affected_letter in affected
+        if (group := group_of(affected_letter)) and app_groups and group not in app_groups
+    )
+    return site.page(request, "confirm", broker=broker, key=site.key(query), foreign=foreign_groups, **values)
 
 
-PAGES: Final[Mapping[str, Page]] = {
+PAGES: Final[Mapping[str, PageHandler]] = {
     "": overview,
-    **{one.__name__: one for one in (queue, waiting, history, subscribers, service, brokers)},
-    **{one.__name__: one for one in (dead, letters, letter, confirm, message)},
-    **{one.__name__: one for one in (jobs, selected, schedules, run)},
+    **{handler.__name__: handler for handler in (queue, waiting, history, subscribers, service, brokers)},
+    **{handler.__name__: handler for handler in (dead, letters, letter, confirm, message)},
+    **{handler.__name__: handler for handler in (jobs, selected, schedules, run)},
 }

@@ -1,4 +1,8 @@
-"""The buttons that pause and resume: a group in all its processes, or else a subscriber in the known ones."""
+"""Handles the buttons that pause and resume.
+
+If a database can store the pause, it holds for the group in all its processes. That database, the pause store, is the
+broker itself or the app's store. Otherwise the subscriber is paused only in the processes that the dashboard knows.
+"""
 
 from __future__ import annotations
 
@@ -13,61 +17,64 @@ from starlette.responses import Response
 from streamfw.app import pausing
 from streamfw.errors import BrokerRefused, CommandError
 
-from .asking import asking
+from .asking import request_connection
 from .brokers import BrokerWatcher
 from .service import QueueKey
-from .site import AFTER_CHANGE, Site
+from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
 logger = logging.getLogger("streamfw")
 
 
-def keeper_of(site: Site, key: QueueKey) -> BrokerWatcher | None:
-    """Return the broker that can keep the pause of a queue, or None."""
-    watchers = {one.name: one for one in site.brokers}
+def pause_store_of(site: Site, key: QueueKey) -> BrokerWatcher | None:
+    """Return the broker that can store the pause of a queue, or None."""
+    watchers = {watcher.name: watcher for watcher in site.brokers}
     if key.broker not in watchers:
         return None
     store = None if site.service.app is None else site.service.app.build().store
-    brokers = {name: one.place.broker for name, one in watchers.items()}
-    name = pausing.keeper_of(key.broker, brokers, store if store in brokers else None)
+    brokers = {name: watcher.place.broker for name, watcher in watchers.items()}
+    name = pausing.pause_database_of(key.broker, brokers, store if store in brokers else None)
     return None if name is None else watchers[name]
 
 
 async def set_paused(site: Site, request: Request, form: QueryParams, *, paused: bool) -> Response:
     """Pause or resume the subscriber or the queue that a form names."""
-    await site.look(AFTER_CHANGE)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     if (handler := form.get("handler")) is not None:
-        await _set_subscriber(site, handler, paused)
-        await site.look(AFTER_CHANGE)
+        await _set_subscriber_paused(site, handler, paused)
+        await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
         return site.redirect(request, "subscribers")
     broker = site.broker(form)
     key = site.key(form)
     if not key.group or (broker.read_at is not None and key not in broker.queues):
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
-    if keeper_of(site, key) is None:
+    if pause_store_of(site, key) is None:
         raise HTTPException(409, f"{broker.url} cannot keep a pause, and the app has no store. Pause the subscriber.")
     try:
-        await _set_groups(site, [key], paused)
+        await _set_groups_paused(site, [key], paused)
     except _NotStored as error:
         raise HTTPException(503, str(error)) from None
-    await site.look(AFTER_CHANGE)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     return site.redirect(request, "queue", **key._asdict())
 
 
 class _NotStored(Exception):
-    """The keeper refuses the change, for example before its migration."""
+    """The pause store refuses the change, for example before its migration."""
 
 
-async def _set_subscriber(site: Site, handler: str, paused: bool) -> None:
-    """Without a stored pause, change the processes that the dashboard knows."""
+async def _set_subscriber_paused(site: Site, handler: str, paused: bool) -> None:
+    """Pause or resume a subscriber by a stored pause, if that is possible, or else in the known processes.
+
+    A resume always reaches those processes too.
+    """
     verb = "paused" if paused else "resumed"
-    known = [*site.service.subscribers, *site.processes.rates.flows]
-    keys = list(dict.fromkeys(one.queue for one in known if one.handler == handler))
+    subscribers = [*site.service.subscribers, *site.processes.rates.flows]
+    keys = list(dict.fromkeys(subscriber.queue for subscriber in subscribers if subscriber.handler == handler))
     if not keys:
         raise HTTPException(404, f"There is no subscriber {handler!r}.")
     is_stored = False
-    if all(keeper_of(site, key) for key in keys):
+    if all(pause_store_of(site, key) for key in keys):
         try:
-            is_stored = await _set_groups(site, keys, paused)
+            is_stored = await _set_groups_paused(site, keys, paused)
         except _NotStored as error:
             logger.warning("dashboard: only the known processes of %r are %s: %s", handler, verb, error)
     if is_stored and paused:
@@ -78,17 +85,17 @@ async def _set_subscriber(site: Site, handler: str, paused: bool) -> None:
     logger.info("dashboard: subscriber %r was %s", handler, verb)
 
 
-async def _set_groups(site: Site, keys: Sequence[QueueKey], paused: bool) -> bool:
-    """Pause or resume groups that have a keeper. Return False if there was no pause to end."""
+async def _set_groups_paused(site: Site, keys: Sequence[QueueKey], paused: bool) -> bool:
+    """Pause or resume groups that have a pause store. Return False if there was no pause to end."""
     has_changed = paused
     for key in keys:
         broker = site.broker({"broker": key.broker})
-        keeper = keeper_of(site, key)
-        assert keeper is not None
+        pause_store = pause_store_of(site, key)
+        assert pause_store is not None
         subscription = broker.subscription_of(key)
         groups = {pausing.pause_of(subscription, broker.name, broker.place.broker): subscription}
         refusal = None
-        async with asking(keeper) as connection:
+        async with request_connection(pause_store) as connection:
             try:
                 if paused:
                     await pausing.pause_groups(connection, groups)
@@ -97,14 +104,14 @@ async def _set_groups(site: Site, keys: Sequence[QueueKey], paused: bool) -> boo
             except CommandError as error:
                 raise HTTPException(409, str(error)) from None
             except BrokerRefused as error:
-                refusal = f"Broker {keeper.url}: {error}"
-        keeper.place.pauses = None
+                refusal = f"Broker {pause_store.url}: {error}"
+        pause_store.place.pauses = None  # drop the cached pauses
         if refusal is not None:
             raise _NotStored(refusal)
         verb = "paused" if paused else "resumed"
         logger.info("dashboard: group %r of %r on %s was %s", key.group, key.name, broker.url, verb)
     if paused:
-        await pausing.until_noticed()
+        await pausing.wait_until_noticed()
     for watcher in site.watchers:
         watcher.hurry()
     return has_changed

@@ -1,6 +1,7 @@
 """Lists what needs attention in the last readings. No I/O.
 
-It is a view: states come from `streamfw.observe.diagnosis` and from health, and their wording from
+A reading is one poll of a broker's queues or of the app's processes. A problem is grave if work has stopped. This
+module is a view: states come from `streamfw.observe.diagnosis` and from health, and their wording from
 `streamfw.observe.findings`. It adds only what takes a series of readings, such as a trend, and that is never grave.
 """
 
@@ -12,33 +13,36 @@ from typing import Final, NamedTuple
 
 from streamfw.observe.depths import keeps_topics
 from streamfw.observe.diagnosis import (
-    SILENT_READER,
+    SILENT_READER_REASON,
     Diagnosis,
     WaitingRetry,
-    gravest,
+    diagnose_group,
+    diagnose_outbox_outage,
     is_in_transition,
-    of_group,
-    of_outbox_in_outage,
+    most_severe,
 )
-from streamfw.observe.findings import WORDS, Finding, finding_of, sentence, why_behind, without_group
+from streamfw.observe.findings import WORDS, Finding, as_sentence, finding_of, no_group_finding, why_behind
 from streamfw.observe.http.reports import Report
-from streamfw.observe.presence import silences
+from streamfw.observe.presence import silent_process_findings
 from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import age, counted
 
-from .brokers import PATIENCE, RETRIES, BrokerWatcher, Queue
+from .brokers import MAX_RETRIES_PER_QUEUE, UNRESPONSIVE_SECONDS, BrokerWatcher, WatchedQueue
 from .processes import ProcessWatcher
-from .rates import Flow
+from .rates import SubscriberRates
 from .service import QueueKey, Subscriber
 
-_IN_OUTAGE: Final = ("away", "blocked")  # the states that an outage explains
-_FAILING: Final = 0.25  # the share of failed attempts that is pointed out
-_FEW: Final = 5  # fewer failures say nothing about a share
+_OUTAGE_STATES: Final = ("away", "blocked")  # the states that an outage explains
+_FAILING_SHARE: Final = 0.25  # of the attempts, from which a subscriber is shown as failing
+_MIN_FAILURES: Final = 5  # fewer failures say nothing about a share
 
 
 class Problem(NamedTuple):
-    """Something unhealthy. `grave`: work has stopped. `page`: where to look. `word`: a label for its `queue`."""
+    """Something unhealthy.
+
+    `grave`: work has stopped. `page`: the page that has the details. `word`: a label for its `queue`.
+    """
 
     grave: bool
     title: str
@@ -52,83 +56,97 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
     """Return the state of each group whose broker can be read."""
     reported: dict[QueueKey, list[Diagnosis]] = {}
     for subscriber, flow in processes.rates.flows.items():
-        reported.setdefault(subscriber.queue, []).extend(one.diagnosis for one in flow.now if one.diagnosis)
-    found = {}
-    for queue in _queues(brokers):
+        reported.setdefault(subscriber.queue, []).extend(
+            activity.diagnosis for activity in flow.now if activity.diagnosis
+        )
+    diagnoses = {}
+    for queue in _queues_of_readable_brokers(brokers):
         if queue.key.group:
-            more = len(queue.retries) >= RETRIES
-            left_behind = bool(queue.depth.left_behind_by)
-            of_processes = reported.get(queue.key, ())
-            of_claims = queue.behind_keys.diagnosis
-            is_silent = any(process.was_last_reader(queue.depth, queue.key.broker) for process in processes.silent)
-            found[queue.key] = of_group(
+            has_more_retries = len(queue.retries) >= MAX_RETRIES_PER_QUEUE
+            is_left_behind = bool(queue.depth.left_behind_by)
+            from_processes = reported.get(queue.key, ())
+            from_claims = queue.behind_keys.diagnosis
+            has_silent_reader = any(
+                process.was_last_reader(queue.depth, queue.key.broker) for process in processes.silent
+            )
+            diagnoses[queue.key] = diagnose_group(
                 queue.depth,
                 queue.retries,
-                more,
-                of_processes,
-                left_behind,
-                of_claims,
+                has_more_retries,
+                from_processes,
+                is_left_behind,
+                from_claims,
                 queue.depth.may_be_paused,
-                is_silent,
+                has_silent_reader,
             )
-            if queue.depth.backlog and (target := _unread_target(queue, brokers)) is not None:
-                found[queue.key] = of_outbox_in_outage(target.url)
-    return found
+            if queue.depth.backlog and (target := _unreadable_outbox_target(queue, brokers)) is not None:
+                diagnoses[queue.key] = diagnose_outbox_outage(target.url)
+    return diagnoses
 
 
-def _unread_target(queue: Queue, brokers: Sequence[BrokerWatcher]) -> BrokerWatcher | None:
+def _unreadable_outbox_target(queue: WatchedQueue, brokers: Sequence[BrokerWatcher]) -> BrokerWatcher | None:
     """Return the broker for which a queue is the outbox, if that broker cannot be read."""
     name = queue.key.name.partition(".to-")[0]
-    return next((one for one in brokers if one.error is not None and name == queue_of(one.name)), None)
+    return next((broker for broker in brokers if broker.error is not None and name == queue_of(broker.name)), None)
 
 
 def problems_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher, late: float, now: float) -> list[Problem]:
     """Return all problems, the grave ones first. `late`: seconds that a message may wait."""
-    outages = list(_outages(brokers, processes.rates.flows, now))
+    outages = list(_outage_problems(brokers, processes.rates.flows, now))
     details = [problem for broker in brokers for detail in broker.details for problem in detail.problems]
-    found = [*outages, *(Problem(False, title, reason, "brokers") for title, reason in details)]
+    problems = [*outages, *(Problem(False, title, reason, "brokers") for title, reason in details)]
     diagnoses = diagnoses_of(brokers, processes)
-    found += _of_processes(processes, brokers, diagnoses, in_outage=bool(outages))
+    problems += _all_process_problems(processes, brokers, diagnoses, in_outage=bool(outages))
     if outages:
-        diagnoses = {key: one for key, one in diagnoses.items() if one.state not in _IN_OUTAGE}
-    found += _of_queues(brokers, diagnoses, processes.rates.flows, late)
+        diagnoses = {key: diagnosis for key, diagnosis in diagnoses.items() if diagnosis.state not in _OUTAGE_STATES}
+    problems += _queue_problems(brokers, diagnoses, processes.rates.flows, late)
     for subscriber, flow in processes.rates.flows.items():
-        found += _of_subscriber(subscriber, flow, diagnoses.get(subscriber.queue))
-    unique = {(one.title, one.reason, one.queue and one.queue[:2]): one for one in found}
-    return sorted(unique.values(), key=lambda one: (not one.grave, one.page == "letters"))
+        problems += _subscriber_problems(subscriber, flow, diagnoses.get(subscriber.queue))
+    unique = {(problem.title, problem.reason, problem.queue and problem.queue[:2]): problem for problem in problems}
+    return sorted(unique.values(), key=lambda problem: (not problem.grave, problem.page == "letters"))
 
 
-def _queues(brokers: Sequence[BrokerWatcher]) -> list[Queue]:
+def _queues_of_readable_brokers(brokers: Sequence[BrokerWatcher]) -> list[WatchedQueue]:
     return [queue for broker in brokers if broker.error is None for queue in broker.queues.values()]
 
 
-def _outages(brokers: Sequence[BrokerWatcher], flows: Mapping[Subscriber, Flow], now: float) -> Iterator[Problem]:
-    """Yield one problem for each server that is away, however many names and subscribers it has."""
-    away = [found for flow in flows.values() if (found := flow.diagnosis) is not None and found.state == "away"]
-    waiting = f" {counted(len(away), 'subscriber')} will go on when it is back." if away else ""
-    unread = [one for one in brokers if one.error is not None or now - (one.asked_at or now) > PATIENCE]
-    for index, broker in enumerate(unread):
-        if any(_is_one_server(broker, other) for other in unread[:index]):
+def _outage_problems(
+    brokers: Sequence[BrokerWatcher], flows: Mapping[Subscriber, SubscriberRates], now: float
+) -> Iterator[Problem]:
+    """Yield one problem for each server that is unreachable, however many names and subscribers it has."""
+    away_diagnoses = [
+        diagnosis for flow in flows.values() if (diagnosis := flow.diagnosis) is not None and diagnosis.state == "away"
+    ]
+    waiting_text = (
+        f" {counted(len(away_diagnoses), 'subscriber')} will go on when it is back." if away_diagnoses else ""
+    )
+    unreadable = [
+        broker
+        for broker in brokers
+        if broker.error is not None or now - (broker.asked_at or now) > UNRESPONSIVE_SECONDS
+    ]
+    for index, broker in enumerate(unreadable):
+        if any(_is_same_server(broker, other) for other in unreadable[:index]):
             continue
-        stale = "" if broker.read_at is None else f" Its numbers are {age(max(0.1, now - broker.read_at))} old."
+        stale_text = "" if broker.read_at is None else f" Its numbers are {age(max(0.1, now - broker.read_at))} old."
         if broker.error is not None:
-            reason = f"{broker.error.rstrip('.')}. The dashboard keeps trying.{waiting}{stale}"
+            reason = f"{broker.error.rstrip('.')}. The dashboard keeps trying.{waiting_text}{stale_text}"
             yield Problem(True, f"Broker {broker.url} cannot be read", reason, "brokers")
         else:
-            reason = f"The dashboard asked {age(now - (broker.asked_at or now))} ago.{waiting}{stale}"
+            reason = f"The dashboard asked {age(now - (broker.asked_at or now))} ago.{waiting_text}{stale_text}"
             yield Problem(True, f"Broker {broker.url} does not answer", reason, "brokers")
-    if away and not unread:
-        gravest_one = gravest(away)
+    if away_diagnoses and not unreadable:
+        worst = most_severe(away_diagnoses)
         yield Problem(
-            not gravest_one.ok, "The app cannot reach a broker", sentence(gravest_one.reason) + waiting, "subscribers"
+            not worst.ok, "The app cannot reach a broker", as_sentence(worst.reason) + waiting_text, "subscribers"
         )
 
 
-def _is_one_server(one: BrokerWatcher, other: BrokerWatcher) -> bool:
-    return same_broker(one.place.broker.address(), other.place.broker.address())
+def _is_same_server(broker: BrokerWatcher, other: BrokerWatcher) -> bool:
+    return same_broker(broker.place.broker.address(), other.place.broker.address())
 
 
-def _of_processes(
+def _all_process_problems(
     processes: ProcessWatcher,
     brokers: Sequence[BrokerWatcher],
     diagnoses: Mapping[QueueKey, Diagnosis],
@@ -137,20 +155,22 @@ def _of_processes(
     """Yield the problems of the app's processes, except those that an outage or a queue shows already."""
     for name, error in processes.errors.items():
         yield Problem(True, f"The app at {name} does not answer", error, "subscribers")
-    states = [(queue.depth, diagnoses[queue.key]) for queue in _queues(brokers) if queue.key in diagnoses]
-    for finding in (*silences(processes.silent, states), *processes.rates.replicas.findings()):
+    states = [
+        (queue.depth, diagnoses[queue.key]) for queue in _queues_of_readable_brokers(brokers) if queue.key in diagnoses
+    ]
+    for finding in (*silent_process_findings(processes.silent, states), *processes.rates.replicas.findings()):
         yield Problem(finding.grave, finding.title, finding.reason, "subscribers")
 
-    shown_at_queues = "\n".join(one.reason for one in diagnoses.values() if not one.ok)
-    every = [(name, report) for name, reports in processes.reports.items() for report in reports]
-    has_ready_process = any(report.health.ok for _, report in every)
-    for name, report in every:
+    shown_at_queues = "\n".join(diagnosis.reason for diagnosis in diagnoses.values() if not diagnosis.ok)
+    named_reports = [(name, report) for name, reports in processes.reports.items() for report in reports]
+    has_ready_process = any(report.health.ok for _, report in named_reports)
+    for name, report in named_reports:
         if _is_in_transition(report):
-            yield from _of_transition(name, report, has_ready_process, in_outage)
+            yield from _transition_problems(name, report, has_ready_process, in_outage)
         else:
-            yield from _of_process(name, report, in_outage, shown_at_queues)
+            yield from _process_problems(name, report, in_outage, shown_at_queues)
             if not in_outage:
-                yield from _of_its_brokers(report, brokers)
+                yield from _publishing_problems(report, brokers)
 
 
 def _is_in_transition(report: Report) -> bool:
@@ -159,30 +179,36 @@ def _is_in_transition(report: Report) -> bool:
     return bool(report.activity.phase) or any(map(is_in_transition, report.health.states.values()))
 
 
-def _of_transition(endpoint: str, report: Report, has_ready_process: bool, in_outage: bool) -> Iterator[Problem]:
-    """A process that starts or drains is a part of each deploy, and grave only if no other process works."""
+def _transition_problems(endpoint: str, report: Report, has_ready_process: bool, in_outage: bool) -> Iterator[Problem]:
+    """Yield the problem of a process that starts or drains.
+
+    That is a part of each deploy, so it is grave only if no other process works.
+    """
     if in_outage or (has_ready_process and report.activity.phase != "starting"):
         return
     title = f"Process {report.pid} ({endpoint}) is {report.activity.phase or 'starting or draining'}"
-    others = "Another process is ready." if has_ready_process else "No other known process is ready."
-    waits = " It may wait for a broker, or for its lifespan." if report.activity.phase == "starting" else ""
-    yield Problem(not has_ready_process, title, others + waits, "subscribers")
+    others_text = "Another process is ready." if has_ready_process else "No other known process is ready."
+    waiting_text = " It may wait for a broker, or for its lifespan." if report.activity.phase == "starting" else ""
+    yield Problem(not has_ready_process, title, others_text + waiting_text, "subscribers")
 
 
-def _of_its_brokers(report: Report, brokers: Sequence[BrokerWatcher]) -> Iterator[Problem]:
+def _publishing_problems(report: Report, brokers: Sequence[BrokerWatcher]) -> Iterator[Problem]:
     """Yield one problem for each server to which a process cannot publish."""
-    watchers = {one.name: one for one in brokers}
-    named = list[BrokerWatcher]()
-    for name, part in report.health.brokers.items():
+    watchers = {broker.name: broker for broker in brokers}
+    reported = list[BrokerWatcher]()
+    for name, broker_health in report.health.brokers.items():
         watcher = watchers.get(name)
-        if part.ok or (watcher is not None and any(_is_one_server(watcher, other) for other in named)):
+        if broker_health.ok or (watcher is not None and any(_is_same_server(watcher, other) for other in reported)):
             continue
         if watcher is not None:
-            named.append(watcher)
-        yield Problem(True, f"Broker {name} is {part.state or 'unhealthy'}", part.detail, "subscribers")
+            reported.append(watcher)
+        yield Problem(
+            True, f"Broker {name} is {broker_health.state or 'unhealthy'}", broker_health.detail, "subscribers"
+        )
 
 
-def _of_process(endpoint: str, report: Report, in_outage: bool, shown_at_queues: str) -> Iterator[Problem]:
+def _process_problems(endpoint: str, report: Report, in_outage: bool, shown_at_queues: str) -> Iterator[Problem]:
+    """Yield the problems in the health of one process. `shown_at_queues`: the reasons that queues show already."""
     health = report.health
     process = f"process {report.pid} ({endpoint})"
     if not report.responds:
@@ -192,35 +218,41 @@ def _of_process(endpoint: str, report: Report, in_outage: bool, shown_at_queues:
     elif not health.ok and not health.subscribers and not in_outage:
         reason = "It is starting or stopping, or waits for its broker."
         yield Problem(True, f"The app does not run in {process}", reason, "subscribers")
-    for name, part in health.subscribers.items():
-        diagnosis = health.states.get(name, Diagnosis("blocked", part.detail))  # an earlier release has no states
+    for name, part_health in health.subscribers.items():
+        # An earlier release has no states.
+        diagnosis = health.states.get(name, Diagnosis("blocked", part_health.detail))
         # An outage makes most parts unhealthy. Handlers that hang or fail are problems of their own.
-        if part.ok or diagnosis.reason in shown_at_queues or (in_outage and diagnosis.state in _IN_OUTAGE):
+        if part_health.ok or diagnosis.reason in shown_at_queues or (in_outage and diagnosis.state in _OUTAGE_STATES):
             continue
         title = f"Subscriber {name} is {WORDS.get(diagnosis.state, diagnosis.state)}"
-        yield Problem(True, title, sentence(diagnosis.reason), "subscribers")
-    for name, part in health.components.items():
-        if not part.ok and not in_outage:
-            yield Problem(True, f"Component {name} is {part.state or 'unhealthy'}", part.detail, "subscribers")
+        yield Problem(True, title, as_sentence(diagnosis.reason), "subscribers")
+    for name, part_health in health.components.items():
+        if not part_health.ok and not in_outage:
+            yield Problem(
+                True, f"Component {name} is {part_health.state or 'unhealthy'}", part_health.detail, "subscribers"
+            )
 
 
-def retries_of(queue: Queue, flows: Iterable[Flow]) -> list[WaitingRetry]:
+def retries_of(queue: WatchedQueue, flows: Iterable[SubscriberRates]) -> list[WaitingRetry]:
     """Return the waiting retries that the broker or a process knows, the next one first."""
-    found = {one.message_id: one for flow in flows for process in flow.now for one in process.retries}
-    found |= {one.message_id: WaitingRetry.of(one) for one in queue.retries}
-    return sorted(found.values(), key=lambda one: one.due)
+    by_id = {retry.message_id: retry for flow in flows for process in flow.now for retry in process.retries}
+    by_id |= {retry.message_id: WaitingRetry.of(retry) for retry in queue.retries}
+    return sorted(by_id.values(), key=lambda retry: retry.due)
 
 
-def _of_queues(
+def _queue_problems(
     brokers: Sequence[BrokerWatcher],
     diagnoses: Mapping[QueueKey, Diagnosis],
-    flows: Mapping[Subscriber, Flow],
+    flows: Mapping[Subscriber, SubscriberRates],
     late: float,
 ) -> Iterator[Problem]:
     """Yield at most one problem for each queue, the longest waiting first."""
-    queues = sorted(_queues(brokers), key=lambda one: (-(one.depth.oldest or 0.0), -(one.depth.waiting or 0)))
-    read_names = sorted({one.key.name for one in queues if one.key.group})
-    with_topics = {one.name for one in brokers if keeps_topics(one.place.broker)}
+    queues = sorted(
+        _queues_of_readable_brokers(brokers),
+        key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.waiting or 0)),
+    )
+    read_names = sorted({queue.key.name for queue in queues if queue.key.group})
+    with_topics = {broker.name for broker in brokers if keeps_topics(broker.place.broker)}
     slow = {subscriber.queue: (subscriber, flow) for subscriber, flow in flows.items() if flow.longest > late}
     for queue in queues:
         depth = queue.depth
@@ -231,22 +263,22 @@ def _of_queues(
                 title = f"{counted(depth.waiting, 'dead letter')} in {key.name}"
                 yield Problem(False, title, "See their errors, and requeue them.", "letters", key, "dead letters")
         elif not key.group:
-            finding = without_group(depth, read_names, key.broker not in with_topics)
-        elif key in diagnoses and diagnoses[key].reason != SILENT_READER:
+            finding = no_group_finding(depth, read_names, key.broker not in with_topics)
+        elif key in diagnoses and diagnoses[key].reason != SILENT_READER_REASON:
             finding = _with_trend(queue, diagnoses[key], finding_of(depth, diagnoses[key], late))
             if finding is None and key in slow:
-                finding = _slow_call(*slow[key])
+                finding = _slow_call_finding(*slow[key])
         if finding is not None:
-            paused_in_process = finding.word == "paused" and not depth.paused
-            page = "subscribers" if paused_in_process else "queue"  # where the button to resume it is
+            is_paused_in_process = finding.word == "paused" and not depth.paused
+            page = "subscribers" if is_paused_in_process else "queue"  # where the button to resume it is
             yield Problem(finding.grave, finding.title, finding.reason, page, key, finding.word)
 
 
-def _with_trend(queue: Queue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:
+def _with_trend(queue: WatchedQueue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:
     """Add what the readings of the last minute show."""
     depth = queue.depth
     trend = queue.trend or 0.0
-    if finding is None and depth.oldest is None and _never_falls(queue):
+    if finding is None and depth.oldest is None and _is_growing(queue):
         reason = f"{counted(depth.backlog or 0, 'message')} waiting. {why_behind(depth, diagnosis)}"
         return Finding("growing", f"{depth.name} ({depth.group}) is growing", reason)
     if finding is not None and finding.word == "behind" and trend < 0:
@@ -255,26 +287,30 @@ def _with_trend(queue: Queue, diagnosis: Diagnosis, finding: Finding | None) -> 
     return finding
 
 
-def _slow_call(subscriber: Subscriber, flow: Flow) -> Finding:
+def _slow_call_finding(subscriber: Subscriber, flow: SubscriberRates) -> Finding:
     reason = f"A call of {subscriber.handler} has been running for {age(flow.longest)}."
     return Finding("slow", f"{subscriber.queue.name} ({subscriber.queue.group}) has a slow call", reason)
 
 
-def _never_falls(queue: Queue) -> bool:
-    """For brokers that know no age: whether messages have waited for a minute, and have become more."""
+def _is_growing(queue: WatchedQueue) -> bool:
+    """Return whether the waiting messages have become more for a minute, and never fewer. For brokers without ages."""
     recent = queue.recent
-    counts = [one.waiting or 0 for one in reversed(recent)]
-    grows = len(counts) > 1 and 0 < counts[0] < counts[-1] and all(a <= b for a, b in pairwise(counts))
+    counts = [point.waiting or 0 for point in reversed(recent)]
+    grows = (
+        len(counts) > 1 and 0 < counts[0] < counts[-1] and all(earlier <= later for earlier, later in pairwise(counts))
+    )
     return grows and recent[0].at - recent[-1].at >= 60
 
 
-def _of_subscriber(subscriber: Subscriber, flow: Flow, of_queue: Diagnosis | None) -> Iterator[Problem]:
+def _subscriber_problems(
+    subscriber: Subscriber, flow: SubscriberRates, queue_diagnosis: Diagnosis | None
+) -> Iterator[Problem]:
     handler = subscriber.handler
     recent = flow.recent
-    if flow.paused and (of_queue is None or of_queue.state != "paused"):
+    if flow.paused and (queue_diagnosis is None or queue_diagnosis.state != "paused"):
         reason = f"It takes no messages in {flow.paused} of {len(flow.now)} processes."
         yield Problem(False, f"Subscriber {handler} is paused", reason, "subscribers")
     attempts = recent.failed + recent.handled
-    if recent.failed >= max(_FEW, _FAILING * attempts):
+    if recent.failed >= max(_MIN_FAILURES, _FAILING_SHARE * attempts):
         reason = f"{recent.failed:,.0f} of {attempts:,.0f} attempts failed in {recent.seconds:.0f} s."
         yield Problem(False, f"Subscriber {handler} is failing", reason, "subscribers")

@@ -10,34 +10,34 @@ from urllib.parse import urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from streamfw.jobs.keys import key_of
-from streamfw.jobs.lookup import duration_of, news_of
+from streamfw.jobs.lookup import duration_of, progress_or_error
 from streamfw.message import ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, TRACEBACK
 from streamfw.observe import messages
 from streamfw.observe.findings import WORDS
 from streamfw.observe.metrics import BOUNDS
 from streamfw.util.printable import printable
-from streamfw.util.program import program, with_program
-from streamfw.util.quantities import age, counted, number, size
+from streamfw.util.program import program_name, with_program_name
+from streamfw.util.quantities import age, counted, format_size, number
 
-from .charts import SPANS, SPARK, Chart, chart, depth_series, depth_sparks, flow_series
-from .letters import MOST, fingerprint
+from .charts import SPANS, SPARKLINE_POINTS, Chart, chart, depth_series, depth_sparks, flow_series
+from .letters import MAX_LETTERS_READ, fingerprint
 
 
 def link(root: str, page: str = "", /, **query: object) -> str:
     """Return the path of a page. Names are in the query, because they may contain any character."""
-    given = {name: value for name, value in query.items() if value is not None}
-    return f"{root}/{page}{'?' if given else ''}{urlencode(given, errors='replace')}"
+    parameters = {name: value for name, value in query.items() if value is not None}
+    return f"{root}/{page}{'?' if parameters else ''}{urlencode(parameters, errors='replace')}"
 
 
-def _visible(value: object) -> object:
+def _escape_control_characters(value: object) -> object:
     return printable(value) if type(value) is str else value  # markup is a subclass
 
 
-def _rate(value: float | None) -> str:
+def _format_rate(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f}" if value >= 10 or value == int(value) else f"{value:.2g}"
 
 
-def _bound(seconds: float | None) -> str:
+def _format_duration_bound(seconds: float | None) -> str:
     if seconds is None:
         return "–"
     if seconds > BOUNDS[-1]:
@@ -45,26 +45,26 @@ def _bound(seconds: float | None) -> str:
     return f"≤ {seconds * 1000:g} ms" if seconds < 1 else f"≤ {seconds:g} s"
 
 
-def _age(seconds: float | None) -> str:
+def _format_age(seconds: float | None) -> str:
     return age(seconds).replace(".0 s", " s").removesuffix(" 0 s") if seconds else "–"
 
 
-def _readings(drawn: Chart, scale: str, now: float) -> str:
+def _tooltip_json(drawn: Chart, scale: str, now: float) -> str:
     """Return what the pointer shows, as JSON: the time axis, and for each line its times and values."""
-    shown = _age if scale == "age" else _rate
+    format_value = _format_age if scale == "age" else _format_rate
     units = (" /s", " /s failed") if scale == "rate" else ("",)
     lines = [
-        [(round(at), (shown(value) if value else "0") + unit) for at, value in line.points]
+        [(round(at), (format_value(value) if value else "0") + unit) for at, value in line.points]
         for line, unit in zip(drawn.lines, units, strict=False)
     ]
     return json.dumps({"now": now, "seconds": drawn.seconds, "lines": lines}, separators=(",", ":"))
 
 
-def _clip(text: str, length: int = messages.SHOWN) -> str:
+def _clip(text: str, length: int = messages.MAX_SHOWN_CHARS) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def _moment(value: float | datetime) -> str:
+def _format_utc_time(value: float | datetime) -> str:
     moment = value.astimezone(UTC) if isinstance(value, datetime) else datetime.fromtimestamp(value, UTC)
     return moment.strftime("%Y-%m-%d %H:%M:%S")
 
@@ -72,24 +72,40 @@ def _moment(value: float | datetime) -> str:
 @cache
 def templates() -> Environment:
     """Return the environment, with all templates compiled, so that no page has to wait for that."""
-    made = Environment(
+    environment = Environment(
         loader=PackageLoader("streamfw.dashboard"),
         autoescape=True,
         undefined=StrictUndefined,
-        finalize=_visible,
+        finalize=_escape_control_characters,
         trim_blocks=True,
         lstrip_blocks=True,
         auto_reload=False,
     )
-    made.filters.update(age=_age, bound=_bound, clip=_clip, counted=counted, moment=_moment, news=news_of, rate=_rate)
-    made.filters.update(number=lambda value: number(value) or "–", fingerprint=fingerprint, readings=_readings)
-    made.filters.update(size=size, duration=duration_of, task=messages.task_of, key_of=key_of)
-    made.globals.update(
-        SPARK=SPARK, chart=chart, depth_series=depth_series, depth_sparks=depth_sparks, flow_series=flow_series
+    environment.filters.update(
+        age=_format_age,
+        bound=_format_duration_bound,
+        clip=_clip,
+        counted=counted,
+        moment=_format_utc_time,
+        news=progress_or_error,
+        rate=_format_rate,
     )
-    made.globals.update(messages=messages, ORIGIN=ORIGIN, ORIGIN_ATTEMPT=ORIGIN_ATTEMPT)
-    made.globals.update(ERROR_PLACE=ERROR_PLACE, TRACEBACK=TRACEBACK, MOST=MOST, SPANS=SPANS, WORDS=WORDS)
-    made.globals.update(program=program, with_program=with_program)
-    for name in made.list_templates():
-        made.get_template(name)
-    return made
+    environment.filters.update(
+        number=lambda value: number(value) or "–", fingerprint=fingerprint, readings=_tooltip_json
+    )
+    environment.filters.update(size=format_size, duration=duration_of, task=messages.task_of, key_of=key_of)
+    environment.globals.update(
+        SPARK=SPARKLINE_POINTS,
+        chart=chart,
+        depth_series=depth_series,
+        depth_sparks=depth_sparks,
+        flow_series=flow_series,
+    )
+    environment.globals.update(messages=messages, ORIGIN=ORIGIN, ORIGIN_ATTEMPT=ORIGIN_ATTEMPT)
+    environment.globals.update(
+        ERROR_PLACE=ERROR_PLACE, TRACEBACK=TRACEBACK, MOST=MAX_LETTERS_READ, SPANS=SPANS, WORDS=WORDS
+    )
+    environment.globals.update(program=program_name, with_program=with_program_name)
+    for name in environment.list_templates():
+        environment.get_template(name)
+    return environment

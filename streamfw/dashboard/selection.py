@@ -1,7 +1,7 @@
 """Retries or cancels the jobs that were selected in the list: the confirmation, and the change.
 
-The confirmation sends back the key and the round of each job that it has shown as affected. So a form that is sent
-twice does not run a job again that has failed anew.
+The confirmation sends back a token for each job that it has shown as affected: its key, and its round, which a requeue
+increases. So a form that is sent twice does not run a job again that has failed once more.
 """
 
 from __future__ import annotations
@@ -27,114 +27,121 @@ from streamfw.jobs.kinds import JobRecord
 from streamfw.jobs.listing import MOST
 from streamfw.jobs.summary import input_starts
 
-from .asking import asking
+from .asking import request_connection
 from .brokers import BrokerWatcher
-from .jobs import letters_of
+from .jobs import dead_letter_queue_of
 from .service import QueueKey
 from .site import Site
-from .watching import reason_of
+from .watching import describe_error
 
 logger = logging.getLogger("streamfw")
 
 
 async def selected(site: Site, request: Request) -> Response:
-    """The selected jobs, and which of them the action leaves out."""
+    """Render the confirmation: the selected jobs, and which of them the action leaves out."""
     action = request.query_params.get("do")
-    keys = _bounded(request.query_params.getlist("id"))
+    keys = _check_count(request.query_params.getlist("id"))
     if action not in ("retry", "cancel"):
         raise HTTPException(400, "Jobs can be retried or cancelled: choose do=retry or do=cancel.")
     store = site.job_store()
     retry = action == "retry"
-    async with asking(store) as connection:
-        found = await read_jobs(connection, keys)
-        tasks = await tasks_of(JobStore.of(connection).jobs(), [record for record, _ in found])
-        inputs = await input_starts(connection, [record.key for record, _ in found], tasks)
-    left = _left_out(site, keys, found, retry)
-    affected = [(record, job) for record, job in found if record.key not in left]
-    shown = "\n".join(_mark(record) for record, _ in affected)
-    values = {"affected": [job for _, job in affected], "left": left, "inputs": inputs, "shown": shown}
+    async with request_connection(store) as connection:
+        jobs = await read_jobs(connection, keys)
+        tasks = await tasks_of(JobStore.of(connection).jobs(), [record for record, _ in jobs])
+        inputs = await input_starts(connection, [record.key for record, _ in jobs], tasks)
+    skipped = _reasons_to_skip(site, keys, jobs, retry)
+    affected = [(record, job) for record, job in jobs if record.key not in skipped]
+    tokens = "\n".join(_job_token(record) for record, _ in affected)
+    values = {"affected": [job for _, job in affected], "left": skipped, "inputs": inputs, "shown": tokens}
     return site.page(request, "selected", retry=retry, store=store, tasks=tasks, **values)
 
 
 async def change_selected(site: Site, request: Request, form: QueryParams, *, retry: bool) -> Response:
-    """Make the confirmed change."""
+    """Retry or cancel the jobs that a confirmation has shown."""
     store = site.job_store()
-    marks = _bounded(form.get("shown", "").splitlines())
+    tokens = _check_count(form.get("shown", "").splitlines())
     if form.get("url") != store.url:
         raise HTTPException(409, f"The confirmation named another store than {store.url}. Nothing was changed.")
-    keys = list(dict.fromkeys(mark.partition(" ")[2] for mark in marks))
-    async with asking(store, patience=None) as connection:
-        found = await read_jobs(connection, keys)
-        left = {record.key: "it was retried meanwhile" for record, _ in found if _mark(record) not in marks}
-        left |= _left_out(site, keys, found, retry)
-        affected = [(record, job) for record, job in found if record.key not in left]
+    keys = list(dict.fromkeys(token.partition(" ")[2] for token in tokens))
+    async with request_connection(store, timeout_seconds=None) as connection:
+        jobs = await read_jobs(connection, keys)
+        skipped = {record.key: "it was retried meanwhile" for record, _ in jobs if _job_token(record) not in tokens}
+        skipped |= _reasons_to_skip(site, keys, jobs, retry)
+        affected = [(record, job) for record, job in jobs if record.key not in skipped]
         if retry:
-            left |= await _retry(site, connection, affected)
+            skipped |= await _retry_jobs(site, connection, affected)
         else:
-            left |= await cancel_jobs(connection, [record.key for record, _ in affected])
-    done = [key for key in keys if key not in left]
+            skipped |= await cancel_jobs(connection, [record.key for record, _ in affected])
+    done = [key for key in keys if key not in skipped]
     verb = "retried" if retry else "cancelled"
     for key in done:
         logger.info("dashboard: job %r on %s was %s", key, store.url, verb)
-    return site.page(request, "selected_changed", store=store, done=done, left=left, verb=verb)
+    return site.page(request, "selected_changed", store=store, done=done, left=skipped, verb=verb)
 
 
-def _bounded(values: list[str]) -> list[str]:
+def _check_count(values: list[str]) -> list[str]:
     if len(values) > MOST:
         raise HTTPException(400, f"At most {MOST:,} jobs can be selected. Nothing was changed.")
     return values
 
 
-def _mark(record: JobRecord) -> str:
+def _job_token(record: JobRecord) -> str:
     return f"{record.round} {record.key}"
 
 
-def _left_out(site: Site, keys: Sequence[str], found: Sequence[tuple[JobRecord, Job]], retry: bool) -> dict[str, str]:
-    """Return why the action does not apply, for each such job."""
-    left = dict.fromkeys(keys, "there is no such job")
-    for record, job in found:
+def _reasons_to_skip(
+    site: Site, keys: Sequence[str], jobs: Sequence[tuple[JobRecord, Job]], retry: bool
+) -> dict[str, str]:
+    """Return why the action does not apply, by the key of each such job."""
+    reasons = dict.fromkeys(keys, "there is no such job")
+    for record, job in jobs:
         if not (can_retry(job, record.is_letter) if retry else can_cancel(job)):
-            left[record.key] = f"it is {job.state}"
-        elif retry and _place_of(site, record) is None:
-            left[record.key] = f"this app does not handle {record.name!r}, or keeps no dead letters of it"
+            reasons[record.key] = f"it is {job.state}"
+        elif retry and _queue_of_job(site, record) is None:
+            reasons[record.key] = f"this app does not handle {record.name!r}, or keeps no dead letters of it"
         else:
-            del left[record.key]
-    return left
+            del reasons[record.key]
+    return reasons
 
 
-def _place_of(site: Site, record: JobRecord) -> QueueKey | None:
+def _queue_of_job(site: Site, record: JobRecord) -> QueueKey | None:
     """Return the queue that has the dead letter of a job, or its retry."""
     if record.is_letter:
-        return letters_of(site, record.name)
-    queues = [one.queue for one in site.service.subscribers]
+        return dead_letter_queue_of(site, record.name)
+    queues = [subscriber.queue for subscriber in site.service.subscribers]
     if site.service.app is None:
         queues = [QueueKey(site.job_store().name, record.name, record.owner)]
-    return next((one for one in queues if (one.name, one.group) == (record.name, record.owner or one.group)), None)
+    return next(
+        (queue for queue in queues if (queue.name, queue.group) == (record.name, record.owner or queue.group)), None
+    )
 
 
-async def _retry(site: Site, store: Connection, jobs: Sequence[tuple[JobRecord, Job]]) -> dict[str, str]:
-    """A broker that fails does not keep the jobs on the others from their retry."""
+async def _retry_jobs(site: Site, store: Connection, jobs: Sequence[tuple[JobRecord, Job]]) -> dict[str, str]:
+    """Retry jobs at their brokers, and return the reasons for those that were not, by key.
 
-    def visit(broker: BrokerWatcher) -> AbstractAsyncContextManager[Connection]:
-        return nullcontext(store) if broker is site.job_store() else asking(broker)
+    A broker that fails does not keep the jobs on the others from their retry.
+    """
 
-    by_place = defaultdict[tuple[QueueKey, bool], list[JobRecord]](list)
+    def connect(broker: BrokerWatcher) -> AbstractAsyncContextManager[Connection]:
+        return nullcontext(store) if broker is site.job_store() else request_connection(broker)
+
+    by_queue = defaultdict[tuple[QueueKey, bool], list[JobRecord]](list)
     for record, _ in jobs:
-        if (place := _place_of(site, record)) is not None:
-            by_place[place, record.is_letter].append(record)
-    left: dict[str, str] = {}
-    for (place, are_letters), records in by_place.items():
-        broker = site.broker({"broker": place.broker})
-        keys = [one.key for one in records]
+        if (queue := _queue_of_job(site, record)) is not None:
+            by_queue[queue, record.is_letter].append(record)
+    reasons: dict[str, str] = {}
+    for (queue, are_letters), records in by_queue.items():
+        broker = site.broker({"broker": queue.broker})
+        keys = [record.key for record in records]
         try:
-            async with visit(broker) as connection:
+            async with connect(broker) as connection:
                 if are_letters:
-                    letters = await Administration.of(connection).dead_letters(place.name)
-                    left |= await requeue_jobs(store, letters, records)
+                    letters = await Administration.of(connection).dead_letters(queue.name)
+                    reasons |= await requeue_jobs(store, letters, records)
                 else:
-                    left |= await retry_jobs_now(connection, broker.subscription_of(place), keys)
+                    reasons |= await retry_jobs_now(connection, broker.subscription_of(queue), keys)
         except (BrokerError, HTTPException) as error:
-            reason = error.detail if isinstance(error, HTTPException) else reason_of(error)
-            left |= dict.fromkeys(keys, f"the broker has failed, so look at its state: {reason}")
+            reason = error.detail if isinstance(error, HTTPException) else describe_error(error)
+            reasons |= dict.fromkeys(keys, f"the broker has failed, so look at its state: {reason}")
         broker.hurry()
-    return left
+    return reasons

@@ -1,4 +1,8 @@
-"""What all pages of one dashboard share: the watchers, the rules of access, and the frame of a page."""
+"""`Site`, the state that all pages of one dashboard share: the watchers, the rules of access, and the frame of a page.
+
+A watcher polls a broker or the app's processes in the background, and a reading is the result of one poll. Each handler
+of a page or form gets the site as its first argument.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,26 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from .access import Access
-from .brokers import BrokerWatcher, Queue
+from .brokers import BrokerWatcher, WatchedQueue
 from .charts import SPANS
 from .problems import diagnoses_of, problems_of
 from .processes import Endpoint, ProcessWatcher
 from .rendering import link, templates
 from .service import QueueKey, Service
 
-AFTER_CHANGE: Final = 1.0  # seconds to wait for the reading that shows a change
-_PATIENCE: Final = 0.1  # seconds that a page waits for a first reading; then it says that it is loading
-_SHORTEST: Final = 10.0  # seconds that charts show at first
+WAIT_AFTER_CHANGE_SECONDS: Final = 1.0  # for the reading that shows a change
+_FIRST_READING_WAIT_SECONDS: Final = 0.1  # after that, a page says that it is loading
+_MIN_CHART_SECONDS: Final = 10.0  # the period that charts show at first
 
 
 def span_of(request: Request) -> str:
-    """Return the name of the time that a page's charts cover at most."""
+    """Return the key in `SPANS` of the period that a page's charts cover at most."""
     span = request.query_params.get("span", "")
     return span if span in SPANS else "1h"
 
 
 class Site:
-    """The state of one dashboard."""
+    """The state of one dashboard. `late`: seconds that a message may wait. `interval`: seconds between two readings."""
 
     def __init__(
         self, service: Service, access: Access, endpoints: Sequence[Endpoint], late: float, interval: float
@@ -47,8 +51,10 @@ class Site:
         self.watchers = (*self.brokers, self.processes)
 
     def root_of(self, request: Request) -> str:
-        """Return what links begin with: the path at which the dashboard is mounted. A proxy may have removed a path
-        without telling, so a remote dashboard that knows none has relative links."""
+        """Return what links begin with: the path at which the dashboard is mounted.
+
+        A proxy may have removed a path without notice, so a remote dashboard that knows none has relative links.
+        """
         root = quote(request.scope.get("root_path", "").rstrip("/"))
         if root or not self.access.remote:
             return root
@@ -57,17 +63,19 @@ class Site:
 
     def seconds_shown(self, request: Request, now: float) -> float:
         """Return the length of the time axis that the charts of a page share."""
-        began = min((one.began for one in self.watchers if one.began), default=now)
-        return min(SPANS[span_of(request)], max(_SHORTEST, now - began))
+        began = min((watcher.began for watcher in self.watchers if watcher.began), default=now)
+        return min(SPANS[span_of(request)], max(_MIN_CHART_SECONDS, now - began))
 
-    async def look(self, patience: float = _PATIENCE) -> None:
-        """Note a viewer, and wait a little for readings that have only begun."""
+    async def refresh(self, timeout_seconds: float = _FIRST_READING_WAIT_SECONDS) -> None:
+        """Record that a page is viewed, which starts the watchers, and wait a little for readings that are
+        under way.
+        """
         for watcher in self.watchers:
-            watcher.want()
-        await asyncio.gather(*(watcher.ready(patience) for watcher in self.watchers))
+            watcher.record_viewer()
+        await asyncio.gather(*(watcher.wait_for_reading(timeout_seconds) for watcher in self.watchers))
 
     @property
-    def queues(self) -> list[Queue]:
+    def queues(self) -> list[WatchedQueue]:
         """The queues of all brokers, at their last reading."""
         return [queue for broker in self.brokers for queue in broker.queues.values()]
 
@@ -93,13 +101,13 @@ class Site:
         """Render a page with the frame, which counts the problems."""
         now = time.time()
         problems = problems_of(self.brokers, self.processes, self.late, now)
-        states = {one.queue: one for one in problems if one.queue is not None}
+        states = {problem.queue: problem for problem in problems if problem.queue is not None}
         values["diagnoses"] = diagnoses_of(self.brokers, self.processes)
         values |= {"span": span_of(request), "seconds": self.seconds_shown(request, now)}
         return self.bare_page(request, template, status, site=self, now=now, problems=problems, states=states, **values)
 
     def bare_page(self, request: Request, template: str, status: int = 200, /, **values: object) -> Response:
-        """Render a page that tells nothing about the service, unless `values` do."""
+        """Render a page that reveals nothing about the service, unless `values` do."""
         path = request.scope["path"].rpartition("/")[2]
         query = request.scope["query_string"].decode("latin-1")
         context = {

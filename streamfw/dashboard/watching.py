@@ -1,11 +1,12 @@
-"""The pace of background readings.
+"""`Watcher`, the base class of the dashboard's background pollers. A reading is the result of one poll.
 
 Theory of operation
-    Pages never read queues themselves. They show the last reading of a `Watcher`, and tell it that they want more. It
-    runs until no page has asked for `pace.IDLE` seconds. So the load does not depend on the number of viewers. One that
-    `records` goes on, but looks only every `UNSEEN` seconds.
+    Pages never read queues themselves. They show the last reading of a `Watcher`, and notify it that they want more. It
+    runs until no page has asked for `pace.WANTED_FOR_SECONDS` seconds. So the load does not depend on the number of
+    viewers. One that `is_recording` goes on, but polls only every `UNVIEWED_INTERVAL_SECONDS` seconds.
 
-    Counting a large table is expensive, so `Pace` lets a watcher rest `REST` times as long as a reading takes.
+    Counting a large table is expensive, so `MeasurementPace` lets a watcher wait `COOLDOWN_FACTOR` times as long as a
+    reading takes.
 """
 
 from __future__ import annotations
@@ -18,96 +19,101 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Final
 
-from streamfw.contracts.supervisor import Supervisor, rest
+from streamfw.contracts.supervisor import Supervisor, sleep_or_wake
 from streamfw.errors import StreamError
-from streamfw.util.pace import Pace
+from streamfw.util.pace import MeasurementPace
 
 logger = logging.getLogger("streamfw")
 
-UNSEEN: Final = 30.0
-SPAN: Final = 600.0  # seconds that small charts show
-REST: Final = 200  # Postgres may count with three processes, which then use 1.5 % of a core
-_AT_FIRST: Final = 60.0  # the longest rest until there are three readings to compare
-_WARM_UP: Final = 0.1  # seconds of a first reading that may be imports and prepared statements
+UNVIEWED_INTERVAL_SECONDS: Final = 30.0  # between two readings while no page is open
+RECENT_SECONDS: Final = 600.0  # the period that small charts show
+COOLDOWN_FACTOR: Final = 200  # Postgres may count with three processes, which then use 1.5 % of a core
+_MAX_FIRST_COOLDOWN_SECONDS: Final = 60.0  # until there are three readings to compare
+_WARM_UP_SECONDS: Final = 0.1  # the part of a first reading that may be imports and prepared statements
 
 
 class Watcher(ABC):
-    """Reads something in the background, at most every `interval` seconds, while pages want it or it `records`.
+    """Reads something in the background, at most every `interval` seconds, while pages want it or it `is_recording`.
     `began`: when it started to."""
 
     def __init__(self, interval: float) -> None:
         self.interval = interval
-        self.records = False
+        self.is_recording = False  # read also while no page is open
         self.began = 0.0
         # The shortest of three readings counts, because one that has waited for a lock must not stop the charts.
-        self._pace = Pace(REST, compared=3, longest_at_first=_AT_FIRST, warm_up=_WARM_UP)
+        self._pace = MeasurementPace(
+            COOLDOWN_FACTOR, samples=3, max_initial_cooldown=_MAX_FIRST_COOLDOWN_SECONDS, warm_up=_WARM_UP_SECONDS
+        )
         self._task: asyncio.Task[None] | None = None
         self._tasks = Supervisor()
-        self._hurry = asyncio.Event()
-        self._has_read = asyncio.Event()
-        self._wake = asyncio.Event()
+        self._is_hurried = asyncio.Event()  # set by `hurry`, until the wait that it ends is over
+        self._has_read = asyncio.Event()  # cleared while pages should wait for the next reading
+        self._wake = asyncio.Event()  # ends the wait between two readings
 
     @abstractmethod
     async def _run(self) -> None:
-        """Read and `_pause` in turns, while it is `watched`."""
+        """Alternate between a reading and `_wait_for_next_reading`, while it is `watched`."""
 
     @property
     def viewed(self) -> bool:
-        """Whether a page has asked lately."""
+        """Whether a page has been requested lately."""
         return self._pace.is_wanted
 
     @property
     def watched(self) -> bool:
-        """True if reading goes on."""
-        return self.records or self.viewed
+        """Whether reading should go on."""
+        return self.is_recording or self.viewed
 
     def start(self) -> None:
         """Start reading, or continue."""
         if self._task is None or self._task.done():
-            self._hurry = asyncio.Event()
+            self._is_hurried = asyncio.Event()
             self._has_read = asyncio.Event()
             self._wake = asyncio.Event()
             self.began = time.time()
             self._task = contextvars.Context().run(self._tasks.spawn, "reading for the dashboard", self._run())
 
-    def want(self) -> None:
-        """Note a viewer. The first one ends a long pause."""
+    def record_viewer(self) -> None:
+        """Record that a page is viewed, and start reading. The first viewer ends a long wait."""
         if not self.viewed:
             self._has_read.clear()
             self._wake.set()
-        self._pace.want()
+        self._pace.record_read()
         self.start()
 
     def hurry(self) -> None:
         """Read again at once, after a change."""
-        self.want()
+        self.record_viewer()
         self._has_read.clear()
-        self._hurry.set()
+        self._is_hurried.set()
         self._wake.set()
 
-    async def ready(self, patience: float) -> None:
-        """Wait a little for the first reading, or for the one after `hurry`."""
+    async def wait_for_reading(self, timeout_seconds: float) -> None:
+        """Wait at most `timeout_seconds` for the first reading, or for the one after `hurry`."""
         if not self._has_read.is_set():
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_read.wait(), patience)
+                await asyncio.wait_for(self._has_read.wait(), timeout_seconds)
 
     async def close(self) -> None:
         """Stop reading."""
         await self._tasks.cancel()
 
-    async def _pause(self) -> bool:
-        """Wait for the next reading. Return whether `hurry` has ended the pause."""
-        if not self._hurry.is_set():
+    async def _wait_for_next_reading(self) -> bool:
+        """Wait for the next reading. Return whether `hurry` has ended the wait."""
+        if not self._is_hurried.is_set():
             self._has_read.set()
-        await rest(self.interval if self.viewed else max(self.interval, UNSEEN), self._wake)
-        hurried = self._hurry.is_set()
-        self._hurry.clear()
+        await sleep_or_wake(self.interval if self.viewed else max(self.interval, UNVIEWED_INTERVAL_SECONDS), self._wake)
+        was_hurried = self._is_hurried.is_set()
+        self._is_hurried.clear()
         self._wake.clear()
-        return hurried
+        return was_hurried
 
 
-def reason_of(error: Exception) -> str:
-    """Return an error for a page. The text of an unexpected one may contain a password, so only the log gets it."""
+def describe_error(error: Exception) -> str:
+    """Return the text of an error for a page.
+
+    The text of an unexpected one may contain a password, so only the log gets it.
+    """
     if isinstance(error, StreamError):
         return str(error)
     if isinstance(error, TimeoutError):

@@ -1,4 +1,4 @@
-"""The types of columns, from the schema of an event or from ``DebeziumEnvelope(columns=)``."""
+"""The types of the columns in Debezium's events, from the schema of an event or from ``DebeziumEnvelope(columns=)``."""
 
 from __future__ import annotations
 
@@ -9,28 +9,30 @@ from typing import Any, Final, NamedTuple
 from streamfw.brokerkit.option_errors import near
 
 
-class Kind(NamedTuple):
+class ColumnType(NamedTuple):
     """The type of a column, or of its elements. `digits`: its scale, or the length of a bit string."""
 
     name: str
     digits: int | None = None
 
 
-_LOGICAL: Final = {
+# By the last part of the name that a schema of Debezium gives to a column.
+_LOGICAL_TYPES: Final = {
     **{
-        f"{unit}{name}": Kind(name.lower(), digits)
+        f"{unit}{name}": ColumnType(name.lower(), digits)
         for name in ("Time", "Timestamp")
         for unit, digits in (("", 3), ("Micro", 6), ("Nano", 9))
     },
-    "ZonedTimestamp": Kind("timestamptz"),
-    "Date": Kind("date"),
-    "IsoDate": Kind("date"),
-    "IsoTime": Kind("time"),
-    "IsoTimestamp": Kind("timestamp"),
-    "Interval": Kind("interval"),
-    "MicroDuration": Kind("interval"),
-    "Json": Kind("json"),
+    "ZonedTimestamp": ColumnType("timestamptz"),
+    "Date": ColumnType("date"),
+    "IsoDate": ColumnType("date"),
+    "IsoTime": ColumnType("time"),
+    "IsoTimestamp": ColumnType("timestamp"),
+    "Interval": ColumnType("interval"),
+    "MicroDuration": ColumnType("interval"),
+    "Json": ColumnType("json"),
 }
+# A type of Postgres -> the one that is decoded in the same way.
 _SYNONYMS: Final = {
     "decimal": "numeric",
     "jsonb": "json",
@@ -41,7 +43,7 @@ _SYNONYMS: Final = {
     **dict.fromkeys(("smallint", "int", "integer", "bigint", "boolean", "real", "double precision", "timetz"), "text"),
     **dict.fromkeys(("varbit", "bit varying"), "bit"),
 }
-_TYPES: Final = (
+_SQL_TYPE_NAMES: Final = (
     *_SYNONYMS,
     "timestamp",
     "timestamptz",
@@ -56,74 +58,84 @@ _TYPES: Final = (
     "hex",
     "text",
 )
-_TYPE: Final = re.compile(r"([a-z ]+?) *(?:\( *(\d+) *(?:, *(-?\d+) *)?\))?(?: (with|without) time zone)?(?: *\[\])*")
-_PART: Final = r'"(?:[^"]|"")+"|[^".]+'
+# Groups: the name, the precision or length, the scale, and "with" or "without" a time zone.
+_SQL_TYPE: Final = re.compile(
+    r"([a-z ]+?) *(?:\( *(\d+) *(?:, *(-?\d+) *)?\))?(?: (with|without) time zone)?(?: *\[\])*"
+)
+_IDENTIFIER: Final = r'"(?:[^"]|"")+"|[^".]+'  # one part of a dotted name, quoted or not
 
 
-def kind_in(schema: Mapping[str, Any]) -> Kind:
+def type_from_schema(schema: Mapping[str, Any]) -> ColumnType:
     """Return the type that the schema of a column names."""
     schema = schema.get("items") or schema
     name = str(schema.get("name")).rpartition(".")[2]
     parameters = schema.get("parameters") or {}
     if "scale" in parameters:
-        return Kind("numeric", _digits(int(parameters["scale"])))
+        return ColumnType("numeric", _check_digits(int(parameters["scale"])))
     if name == "Bits":
-        return Kind("bit", _digits(int(parameters.get("length", 0)) % (2**31 - 1)))  # that length stands for any
-    return _LOGICAL.get(name, Kind("text"))
+        # That length stands for any.
+        return ColumnType("bit", _check_digits(int(parameters.get("length", 0)) % (2**31 - 1)))
+    return _LOGICAL_TYPES.get(name, ColumnType("text"))
 
 
-def _digits(count: int) -> int:
-    """Bound a scale or a length, because each value is padded to it."""
+def _check_digits(count: int) -> int:
+    """Return a scale or a length. Raises `ValueError` for a huge one, because each value is padded to it."""
     if count > 1 << 20:
         raise ValueError(f"its schema has a column with {count} digits")
     return count
 
 
-def _declared_kind(column: str, sql: str) -> Kind:
-    found = _TYPE.fullmatch(" ".join(str(sql).lower().split()))
-    if found is None or found[1] not in _TYPES:
-        raise ValueError(f"columns={{{column!r}: {sql!r}}}: a type of Postgres is needed{near(str(sql), _TYPES)}")
-    name = _SYNONYMS.get(found[1], found[1])
-    size = found[2]
-    scale = found[3]
-    zone = found[4]
+def _parse_declared_type(column: str, sql: str) -> ColumnType:
+    """Return the type for the SQL text that ``columns=`` gives to a column, such as ``timestamp(3)``."""
+    match = _SQL_TYPE.fullmatch(" ".join(str(sql).lower().split()))
+    if match is None or match[1] not in _SQL_TYPE_NAMES:
+        raise ValueError(
+            f"columns={{{column!r}: {sql!r}}}: a type of Postgres is needed{near(str(sql), _SQL_TYPE_NAMES)}"
+        )
+    name = _SYNONYMS.get(match[1], match[1])
+    size = match[2]
+    scale = match[3]
+    zone = match[4]
     if name.startswith("time"):
         digits = int(size or 6)
-        return Kind(name + "tz" * (zone == "with"), 3 if digits <= 3 else 6 if digits <= 6 else 9)
+        return ColumnType(name + "tz" * (zone == "with"), 3 if digits <= 3 else 6 if digits <= 6 else 9)
     if name == "numeric":  # Debezium reads a negative scale as a large one
-        return Kind(name, int(scale or 0) & 0x7FF if size else None)
-    return Kind("numeric", 2) if name == "money" else Kind(name, int(size or 0))
+        return ColumnType(name, int(scale or 0) & 0x7FF if size else None)
+    return ColumnType("numeric", 2) if name == "money" else ColumnType(name, int(size or 0))
 
 
-class Declared:
+class DeclaredColumns:
     """The declared columns of one table. Raises `ValueError` for a wrong name or type."""
 
     def __init__(self, columns: Mapping[str, str]) -> None:
         if not isinstance(columns, Mapping):
             raise ValueError(f'columns={columns!r}: names with types are needed, such as {{"at": "timestamp(3)"}}')
-        self.kinds: dict[str, Kind] = {}
+        self.types: dict[str, ColumnType] = {}
         self._table: list[str] = []  # with its schema, as far as the names have them
         for name, sql in columns.items():
-            if not re.fullmatch(rf"(?:{_PART})(?:\.(?:{_PART})){{0,2}}", name):
+            if not re.fullmatch(rf"(?:{_IDENTIFIER})(?:\.(?:{_IDENTIFIER})){{0,2}}", name):
                 raise ValueError(f"columns=: {name!r} is none of column, table.column and schema.table.column")
-            *table, column = (one[1:-1].replace('""', '"') if one[0] == '"' else one for one in re.findall(_PART, name))
-            if not self._is_table(table):
+            *table, column = (
+                part[1:-1].replace('""', '"') if part[0] == '"' else part for part in re.findall(_IDENTIFIER, name)
+            )
+            if not self._matches_table(table):
                 raise ValueError(
                     f"columns=: {name!r} is not in {'.'.join(self._table)!r}: give each table its own codec"
                 )
-            if column in self.kinds:
+            if column in self.types:
                 raise ValueError(f"columns=: {column!r} is declared twice")
             self._table = max(self._table, table, key=len)
-            self.kinds[column] = _declared_kind(name, sql)
+            self.types[column] = _parse_declared_type(name, sql)
 
-    def _is_table(self, table: list[str]) -> bool:
-        return all(ours == theirs for ours, theirs in zip(self._table[::-1], table[::-1], strict=False))
+    def _matches_table(self, table: list[str]) -> bool:
+        """Return whether a possibly qualified name agrees with the declared table, in the last parts that both have."""
+        return all(declared == given_part for declared, given_part in zip(self._table[::-1], table[::-1], strict=False))
 
     def check(self, schema: str, table: str, columns: Collection[str]) -> None:
         """Raise `ValueError` if a declaration does not apply to an event with these columns."""
         name = f"{schema}.{table}"
-        if not self._is_table([schema, table]):
+        if not self._matches_table([schema, table]):
             raise ValueError(f"columns= names table {'.'.join(self._table)!r}, and the event is from {name!r}")
-        for column in self.kinds:
+        for column in self.types:
             if column not in columns:
                 raise ValueError(f"columns= names {column!r}, which {name!r} lacks{near(column, sorted(columns))}")

@@ -1,8 +1,9 @@
-"""The codec for Debezium's events.
+"""`DebeziumEnvelope`, the codec that decodes Debezium's change events into a row or a `Change`.
 
-Some values differ from those of `Wal`. `Change.lsn` is that of the change, not of the commit. A month in an interval
-has 30.4375 days, not 30. Null becomes the column's default, unless ``replace.null.with.default=false``. In a field of
-the type ``str`` or ``Any``, values such as ``money``, ``timetz`` and ``hstore`` keep Debezium's form.
+Some values differ from those of `Wal`, streamfw's own reader of the Postgres log. `Change.lsn` is that of the change,
+not of the commit. A month in an interval has 30.4375 days, not 30. Null becomes the column's default, unless
+``replace.null.with.default=false``. In a field of the type ``str`` or ``Any``, values such as ``money``, ``timetz`` and
+``hstore`` keep Debezium's form.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ import msgspec
 
 from streamfw.change import Change, Operation
 from streamfw.codec import JsonCodec, KeyedDecoder
-from streamfw.codec.row_types import ANY, RowType, json_value
+from streamfw.codec.row_types import ANY_TYPE, RowType, json_value
 
-from .columns import Declared, Kind, kind_in
+from .columns import ColumnType, DeclaredColumns, type_from_schema
 from .values import UNAVAILABLE, Ambiguous, ColumnReader
 
 _OPERATIONS: Final[dict[str, Operation]] = {
@@ -31,7 +32,7 @@ _OPERATIONS: Final[dict[str, Operation]] = {
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 # Debezium writes these for ``not null`` columns that the log lacks, and for defaults such as ``now()``.
 _FILLERS: Final[tuple[object, ...]] = (None, 0, "", [], "{}", "AA==", "00:00:00Z")
-_Values: TypeAlias = dict[str, Any]
+_JsonObject: TypeAlias = dict[str, Any]  # a JSON object: an event, or a row's values by column
 Identity: TypeAlias = Literal["default", "full"]
 
 
@@ -57,180 +58,219 @@ class DebeziumEnvelope(JsonCodec):
     Raises `ValueError` for wrong options.
     """
 
-    _declared = Declared({})
+    _declared = DeclaredColumns({})
     _identity: Identity | None = None
 
     def __init__(self, *, columns: Mapping[str, str] | None = None, replica_identity: Identity | None = None) -> None:
         if replica_identity not in (None, "default", "full"):
             raise ValueError(f"replica_identity={replica_identity!r}: 'default' or 'full' is needed")
-        self._declared = Declared(columns or {})
+        self._declared = DeclaredColumns(columns or {})
         self._identity = replica_identity
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
-        """See `Codec.decoder`."""
+        """Return a function that decodes an event into a `Change`, or into its new row if `annotation` is a
+        row's type.
+        """
         if annotation is bytes:
             return bytes
-        row = RowType(annotation)
-        table_of = lru_cache(256)(lambda *place: _Table(row, self._declared, self._identity, *place))
+        row_type = RowType(annotation)
+        decoder_for = lru_cache(256)(
+            lambda *table_and_schema: _TableDecoder(row_type, self._declared, self._identity, *table_and_schema)
+        )
 
         def decode(body: bytes, key: str | None = None) -> Any:
             try:
-                event, schema = _opened(body)
+                event, schema = _parse_event(body)
                 source = event["source"]
-                table = table_of(source.get("schema") or "public", source.get("table") or "", schema)
-                return table.change(event, key) if row.in_change else table.new_row(event)
+                table_decoder = decoder_for(source.get("schema") or "public", source.get("table") or "", schema)
+                return (
+                    table_decoder.decode_change(event, key)
+                    if row_type.in_change
+                    else table_decoder.decode_new_row(event)
+                )
             except (TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
                 raise ValueError(f"a part of it does not have the form of Debezium: {error!r}") from error
 
-        return KeyedDecoder(decode) if row.in_change else decode
+        return KeyedDecoder(decode) if row_type.in_change else decode
 
 
-class _Wrapped(msgspec.Struct):
+class _SchemaEnvelope(msgspec.Struct):
+    """The JSON around an event if the connector has ``schemas.enable=true``."""
+
     schema: msgspec.Raw = msgspec.Raw(b"null")
     payload: msgspec.Raw = msgspec.Raw(b"null")
 
 
-def _opened(body: bytes) -> tuple[_Values, bytes]:
+def _parse_event(body: bytes) -> tuple[_JsonObject, bytes]:
     """Return the event, and the JSON of its schema."""
     try:
-        wrapped = msgspec.json.decode(body, type=_Wrapped)
+        envelope = msgspec.json.decode(body, type=_SchemaEnvelope)
     except msgspec.ValidationError:
-        wrapped = _Wrapped()
-    event = json_value(bytes(wrapped.payload)) or json_value(body)
+        envelope = _SchemaEnvelope()
+    event = json_value(bytes(envelope.payload)) or json_value(body)
     if not isinstance(event, dict) or event.get("op") not in _OPERATIONS or not isinstance(event.get("source"), dict):
         raise ValueError("it is no change of a row in the form of Debezium")
-    return event, bytes(wrapped.schema)
+    return event, bytes(envelope.schema)
 
 
-def _key_in(key: str | None) -> _Values | None:
+def _parse_key(key: str | None) -> _JsonObject | None:
     """Return the columns in the key of a message, or None if it has another form."""
     try:
-        found = json_value(key or "null")
+        columns = json_value(key or "null")
     except ValueError:
         return None
-    if isinstance(found, dict) and found.keys() == {"schema", "payload"}:
-        found = found["payload"]
-    return found if isinstance(found, dict) else None
+    if isinstance(columns, dict) and columns.keys() == {"schema", "payload"}:
+        columns = columns["payload"]
+    return columns if isinstance(columns, dict) else None
 
 
-class _Table:
-    """Reads the events of one table with one schema."""
+class _TableDecoder:
+    """Decodes the events of one table.
+
+    `namespace` is its schema in Postgres, and `schema` the JSON schema of its events.
+    """
 
     def __init__(
-        self, row: RowType, declared: Declared, identity: Identity | None, namespace: str, table: str, schema: bytes
+        self,
+        row_type: RowType,
+        declared_columns: DeclaredColumns,
+        identity: Identity | None,
+        namespace: str,
+        table: str,
+        schema: bytes,
     ) -> None:
-        self._row = row
-        self._declared = declared
+        self._row_type = row_type
+        self._declared_columns = declared_columns
         self._identity = identity
-        self._place = (namespace, table)
-        self._name = table if namespace == "public" else f"{namespace}.{table}"
-        parts = (msgspec.json.decode(schema) or {}).get("fields", ())
-        fields = [one for part in parts if part.get("field") == "after" for one in part["fields"]]
-        self._kinds: dict[str, Kind] = declared.kinds | {one["field"]: kind_in(one) for one in fields}
-        for name, kind in declared.kinds.items():
-            if kind.name == "timestamptz" and self._kinds[name].name == "timestamp":
-                self._kinds[name] = self._kinds[name]._replace(name=kind.name)
-            elif kind.name == "hex":  # the schema says only that it is a string
-                self._kinds[name] = kind
-        self._defaults = {one["field"]: one.get("default") for one in fields}
-        self._readers: dict[str, ColumnReader] = {}
-        self._checked = False
-        self._updates_are_whole: bool | None = None
+        self._namespace_and_table = (namespace, table)
+        self._table_name = table if namespace == "public" else f"{namespace}.{table}"
+        event_fields = (msgspec.json.decode(schema) or {}).get("fields", ())
+        columns = [
+            column
+            for event_field in event_fields
+            if event_field.get("field") == "after"
+            for column in event_field["fields"]
+        ]
+        self._column_types: dict[str, ColumnType] = declared_columns.types | {
+            column["field"]: type_from_schema(column) for column in columns
+        }
+        for name, declared_type in declared_columns.types.items():
+            if declared_type.name == "timestamptz" and self._column_types[name].name == "timestamp":
+                self._column_types[name] = self._column_types[name]._replace(name=declared_type.name)
+            elif declared_type.name == "hex":  # the schema says only that it is a string
+                self._column_types[name] = declared_type
+        # By column; empty without a schema.
+        self._defaults = {column["field"]: column.get("default") for column in columns}
+        self._readers: dict[str, ColumnReader] = {}  # by column
+        self._has_checked_columns = False
+        # Whether the last update had a real old row; None before the first.
+        self._updates_have_old_row: bool | None = None
 
-    def new_row(self, event: _Values) -> Any:
+    def decode_new_row(self, event: _JsonObject) -> Any:
+        """Return the row after the change. Raises `ValueError` if the event has none, as for a delete."""
         if event.get("after") is None:
             raise ValueError(f"a {_OPERATIONS[event['op']]} has no new row: take Change[..] in the handler")
-        self._check(event["after"])
-        return self._built(event["after"])
+        self._check_declared_columns(event["after"])
+        return self._build_row(event["after"])
 
-    def change(self, event: _Values, message_key: str | None) -> Change[Any]:
+    def decode_change(self, event: _JsonObject, message_key: str | None) -> Change[Any]:
+        """Return the event as a `Change`. `message_key` is the JSON of the row's key, if the message has one."""
         source = event["source"]
         before = event.get("before")
         after = event.get("after")
-        self._check(after or before)
-        key = _key_in(message_key)
-        whole = before is not None and self._is_whole(before, key, event["op"] == "u")
+        self._check_declared_columns(after or before)
+        key = _parse_key(message_key)
+        has_old_row = before is not None and self._is_real_old_row(before, key, event["op"] == "u")
         if event["op"] == "u":
-            self._updates_are_whole = whole
-        old = self._old_row(before) if whole and before else None
-        if key is None and before and old is None:
+            self._updates_have_old_row = has_old_row
+        old_row = self._build_old_row(before) if has_old_row and before else None
+        if key is None and before and old_row is None:
             key = {name: value for name, value in before.items() if not self._is_filler(name, value)}
         return Change(
             operation=_OPERATIONS[event["op"]],
-            table=self._name,
-            after=None if after is None else self._built(after),
-            before=old,
+            table=self._table_name,
+            after=None if after is None else self._build_row(after),
+            before=old_row,
             key={name: self._key_value(name, value) for name, value in (key or {}).items()},
             committed_at=_EPOCH + dt.timedelta(microseconds=source.get("ts_us") or 1000 * (source.get("ts_ms") or 0)),
             lsn=source.get("lsn") or 0,
             xid=source.get("txId") or 0,
         )
 
-    def _check(self, values: _Values | None) -> None:
-        if values and not self._checked:
+    def _check_declared_columns(self, values: _JsonObject | None) -> None:
+        """Check once, with the first event that has a row, that ``columns=`` fits this table."""
+        if values and not self._has_checked_columns:
             # An event may be older than the column of a field.
-            self._declared.check(*self._place, {*values, *self._row.fields})
-            self._checked = True
+            self._declared_columns.check(*self._namespace_and_table, {*values, *self._row_type.fields})
+            self._has_checked_columns = True
 
-    def _read(self, name: str, value: object) -> object:
+    def _read_column(self, name: str, value: object) -> object:
         reader = self._readers.get(name)
         if reader is None:
-            reader = ColumnReader(name, self._row.wanted(name) or ANY)
+            reader = ColumnReader(name, self._row_type.accepted_types(name) or ANY_TYPE)
             self._readers[name] = reader
-        return reader.read(value, self._kinds.get(name))
+        return reader.read(value, self._column_types.get(name))
 
     def _key_value(self, name: str, value: object) -> object:
-        """Return a value that JSON has, whatever the type of its field."""
-        if name in self._kinds or isinstance(value, dict):
-            return ColumnReader(name, ANY).read(value, self._kinds.get(name))
-        if isinstance(value, str) and dt.datetime in (self._row.wanted(name) or ANY):
-            return ColumnReader(name, ANY).read(value, Kind("timestamptz"))
-        return msgspec.to_builtins(self._read(name, value))
+        """Return the value of a key column as one of JSON's types, whatever the type of its field."""
+        if name in self._column_types or isinstance(value, dict):
+            return ColumnReader(name, ANY_TYPE).read(value, self._column_types.get(name))
+        if isinstance(value, str) and dt.datetime in (self._row_type.accepted_types(name) or ANY_TYPE):
+            return ColumnReader(name, ANY_TYPE).read(value, ColumnType("timestamptz"))
+        return msgspec.to_builtins(self._read_column(name, value))
 
-    def _built(self, values: _Values) -> Any:
-        row = self._row
-        known = {}
+    def _build_row(self, values: _JsonObject) -> Any:
+        """Build the handler's row type from Debezium's values.
+
+        Large values that an update has not changed are left out.
+        """
+        row_type = self._row_type
+        converted = {}
         for name, value in values.items():
-            if row.wanted(name) is None:
+            if row_type.accepted_types(name) is None:
                 continue
             if value not in UNAVAILABLE:
-                known[name] = self._read(name, value)
-            elif name in row.fields and row.fields[name].required:
+                converted[name] = self._read_column(name, value)
+            elif name in row_type.fields and row_type.fields[name].required:
                 raise ValueError(
                     f"column {name!r} is large and unchanged, so the event lacks it: give the field a default"
                 )
-        return row.build(known)
+        return row_type.build(converted)
 
-    def _old_row(self, before: _Values) -> Any:
-        """Return the old row. One that does not fit its type had only its key after all."""
-        if self._identity != "full" and not self._updates_are_whole:
+    def _build_old_row(self, before: _JsonObject) -> Any:
+        """Return the row before the change, or None if it does not fit its type and so probably had only its key."""
+        if self._identity != "full" and not self._updates_have_old_row:
             try:
-                return self._built(before)
+                return self._build_row(before)
             except Ambiguous:
                 raise
             except (ValueError, msgspec.ValidationError):
                 return None
-        return self._built(before)
+        return self._build_row(before)
 
-    def _is_whole(self, before: _Values, key: Collection[str] | None, update: bool) -> bool:
+    def _is_real_old_row(self, before: _JsonObject, key: Collection[str] | None, is_update: bool) -> bool:
         """Return whether an old row is real. If the log has only its key, Debezium invents the other values."""
         if self._identity is not None:
             return self._identity == "full"
-        # Without the key of the message, the first column most likely is one.
-        others = {name: value for name, value in before.items() if name not in (key or list(before)[:1])}
-        real = not all(self._is_filler(name, value) for name, value in others.items())
-        if update:  # it has an old row only with identity full, or with a key that is stored out of line
-            return sum(len(str(before.get(name))) for name in key or ()) < 2000 or real
-        if self._updates_are_whole is not None:
-            return self._updates_are_whole
+        # If the message has no key, the first column most likely is the row's key.
+        non_key = {name: value for name, value in before.items() if name not in (key or list(before)[:1])}
+        has_real_value = not all(self._is_filler(name, value) for name, value in non_key.items())
+        # An update has an old row only with identity full, or with a large key that is stored out of line.
+        if is_update:
+            return sum(len(str(before.get(name))) for name in key or ()) < 2000 or has_real_value
+        if self._updates_have_old_row is not None:
+            return self._updates_have_old_row
         # Without a schema, a default looks like a real value. An empty text or 1970 beside it gives it away.
-        return real and (bool(self._defaults) or not any(one == "" or _is_epoch(one) for one in others.values()))
+        return has_real_value and (
+            bool(self._defaults) or not any(value == "" or _is_epoch(value) for value in non_key.values())
+        )
 
     def _is_filler(self, name: str, value: object) -> bool:
-        if isinstance(value, dict):  # a decimal, or a shape
+        """Return whether Debezium may have invented this value for a column that the log lacks."""
+        if isinstance(value, dict):  # a decimal, or a geometry
             return value.get("value") in (None, "AA==")
-        zeros = isinstance(value, str) and not value.strip("0.-")
-        return zeros or value in _FILLERS or _is_epoch(value) or value == self._defaults.get(name)
+        is_zero = isinstance(value, str) and not value.strip("0.-")
+        return is_zero or value in _FILLERS or _is_epoch(value) or value == self._defaults.get(name)
 
 
 def _is_epoch(value: object) -> bool:

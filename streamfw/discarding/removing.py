@@ -1,4 +1,7 @@
-"""The rules of a removal. A back end only takes messages out of a queue; see `Discarding`.
+"""Purges the queue of a group or discards one message, and ends the jobs of the removed messages.
+
+These rules are the same for all brokers. A back end only takes messages out of a queue, in batches (`Portion`); see
+`Discarding`. A `Removal` says which messages to take.
 
 Where a dead letter is published, that happens before its message is removed, so an interruption leaves both.
 """
@@ -20,9 +23,9 @@ from streamfw.errors import Unsupported
 from streamfw.outcome import DeadLetter
 from streamfw.util.cancellation import to_its_end
 
-from .records import JobRecords, records_of
-from .stored import remove_forwarded, remove_stored
-from .surroundings import Surroundings, is_outbox
+from .records import JobRecords, find_job_records
+from .stored import remove_from_broker, remove_from_store
+from .surroundings import RemovalContext, is_outbox
 
 OUTBOX_LOSS: Final = "its messages are committed, and have not reached their broker, so no group would ever get them"
 
@@ -76,7 +79,7 @@ async def discard(
     With `force`, also remove a message that a process has fetched under a lease. That process notices the removal when
     it next renews its leases, and may run the message until then.
     """
-    removal = Removal(message_id=message_id, letter=_letter(dead_letter), claimed=force)
+    removal = Removal(message_id=message_id, letter=_dead_letter_if(dead_letter), claimed=force)
     return await _remove(connection, subscription, removal, built, force)
 
 
@@ -84,8 +87,8 @@ def refusal(
     connection: Connection, subscription: Subscription, *, one: bool = False, dead_letter: bool = False
 ) -> str | None:
     """Return why `purge` is impossible for a subscription, or `discard` with `one`, as far as that needs no I/O."""
-    removal = Removal(message_id="" if one or dead_letter else None, letter=_letter(dead_letter))
-    return _refusal(connection, subscription, removal)
+    removal = Removal(message_id="" if one or dead_letter else None, letter=_dead_letter_if(dead_letter))
+    return _removal_refusal(connection, subscription, removal)
 
 
 def outbox_refusal(name: str) -> str | None:
@@ -95,11 +98,12 @@ def outbox_refusal(name: str) -> str | None:
     return f"{name!r} is an outbox: {OUTBOX_LOSS}. If they are meant to be lost, give --force"
 
 
-def _letter(wanted: bool) -> DeadLetter | None:
+def _dead_letter_if(wanted: bool) -> DeadLetter | None:
     return Discarded("discarded by an operator") if wanted else None
 
 
-def _refusal(connection: Connection, subscription: Subscription, removal: Removal) -> str | None:
+def _removal_refusal(connection: Connection, subscription: Subscription, removal: Removal) -> str | None:
+    """Return why this removal is impossible, or None. It does no I/O."""
     name = subscription.name
     group = subscription.group
     if not isinstance(connection, Discarding):
@@ -119,20 +123,22 @@ def _refusal(connection: Connection, subscription: Subscription, removal: Remova
 async def _remove(
     connection: Connection, subscription: Subscription, removal: Removal, built: Built | None, force: bool
 ) -> Removed:
-    if why := _refusal(connection, subscription, removal):
-        raise Unsupported(why)
-    if not force and (why := outbox_refusal(subscription.name)):
-        raise Unsupported(why)
+    """Remove the messages from their queue and from the app's store, end their jobs, and return the totals."""
+    if reason := _removal_refusal(connection, subscription, removal):
+        raise Unsupported(reason)
+    if not force and (reason := outbox_refusal(subscription.name)):
+        raise Unsupported(reason)
     removed = Removed()
     async with AsyncExitStack() as stack:
-        around = Surroundings(connection, subscription, built, stack)
-        records = await records_of(around, removal)
+        context = RemovalContext(connection, subscription, built, stack)
+        records = await find_job_records(context, removal)
         if records is not None and removal.letter is not None:
-            removal.letter.details = await records.letter_details(removal.message_id or "")
+            removal.letter.details = await records.dead_letter_details(removal.message_id or "")
         removal = replace(removal, needs_ids=records is not None)
-        in_store = remove_stored(around, removal, force)
-        in_queue = remove_forwarded(around, removal)
-        # A broker may refuse only now, as Kafka does while its group runs. Nothing must be gone by then.
+        in_store = remove_from_store(context, removal, force)
+        in_queue = remove_from_broker(context, removal)
+        # A broker may refuse only now, as Kafka does while its group runs. So a purge starts with the queue, and a
+        # refusal leaves everything in place.
         if removal.message_id is None:
             await _remove_all(in_queue, records, removal, removed)
             await _remove_all(in_store, records, removal, removed)
@@ -144,8 +150,9 @@ async def _remove(
                 if not removed.count:
                     raise
         if records is not None:
-            removed.jobs += await records.end_late(removal.letter)
-    if removal.message_id is not None and removed.count:  # they would only tell where else it might be
+            removed.jobs += await records.end_late_jobs(removal.letter)
+    # The message was found, and the notes would only say where else it might be.
+    if removal.message_id is not None and removed.count:
         removed.notes.clear()
     if records is not None and records.undecided:
         removed.notes.append(records.undecided_note())
@@ -153,21 +160,24 @@ async def _remove(
 
 
 async def _remove_all(
-    portions: AsyncIterator[Portion], records: JobRecords | None, removal: Removal, sums: Removed
+    portions: AsyncIterator[Portion], records: JobRecords | None, removal: Removal, totals: Removed
 ) -> None:
-    while await to_its_end(_step(portions, records, removal, sums)):
+    """Remove all portions, and add them to `totals`. A cancellation takes effect only between two portions."""
+    while await to_its_end(_remove_portion(portions, records, removal, totals)):
         pass
 
 
-async def _step(portions: AsyncIterator[Portion], records: JobRecords | None, removal: Removal, sums: Removed) -> bool:
+async def _remove_portion(
+    portions: AsyncIterator[Portion], records: JobRecords | None, removal: Removal, totals: Removed
+) -> bool:
     """Remove one portion and end its jobs, which would otherwise wait for ever. Return False if there was none."""
     portion = await anext(portions, None)
     if portion is None:
         return False
-    sums.count += len(portion.message_ids) + portion.unread
-    sums.claimed += portion.claimed
+    totals.count += len(portion.message_ids) + portion.unread
+    totals.claimed += portion.claimed
     if portion.note:
-        sums.notes.append(portion.note)
+        totals.notes.append(portion.note)
     if records is not None and portion.message_ids:
-        sums.jobs += await records.end(portion.message_ids, removal.letter)
+        totals.jobs += await records.end_jobs(portion.message_ids, removal.letter)
     return True

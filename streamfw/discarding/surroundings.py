@@ -1,4 +1,6 @@
-"""What a removal knows about a queue beside its broker: its app, its other groups, and the app's other brokers."""
+"""What `purge` and `discard` know about a queue besides its broker: its app, its other groups, and the app's other
+brokers.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +27,13 @@ class _HidesGroups(Protocol):
     async def sees_all_groups(self) -> bool: ...
 
 
-class Surroundings:
-    """`subscriber`: that of the app for this group, or None. `broker`: the app's name for `connection`."""
+class RemovalContext:
+    """The queue from which messages are removed, and the app that it belongs to. `built` is None if no app was given.
+
+    - `subscriber`: the app's subscriber for this queue and group, or None.
+    - `broker`: the app's name for the broker of `connection`.
+    - `stack`: closes the connections that `connection_to` opens.
+    """
 
     def __init__(
         self, connection: Connection, subscription: Subscription, built: Built | None, stack: AsyncExitStack
@@ -35,13 +42,22 @@ class Surroundings:
         self.subscription = subscription
         self.built = built
         self._stack = stack
-        readers = [one for one in built.subscribers if one.subscription.name == subscription.name] if built else []
-        if built is not None and not readers:
-            readers = list(models_for(built, subscription.name))
-        readers.sort(key=lambda one: one.subscription is not subscription)
-        self.subscriber = next((one for one in readers if one.subscription.group == subscription.group), None)
-        self.broker = (self.subscriber or readers[0]).broker if readers else "default"
-        self._readers = [one.subscription for one in readers if one.broker == self.broker]
+        subscribers = (
+            [subscriber for subscriber in built.subscribers if subscriber.subscription.name == subscription.name]
+            if built
+            else []
+        )
+        if built is not None and not subscribers:
+            subscribers = list(models_for(built, subscription.name))
+        # The owner of this very object first.
+        subscribers.sort(key=lambda subscriber: subscriber.subscription is not subscription)
+        self.subscriber = next(
+            (subscriber for subscriber in subscribers if subscriber.subscription.group == subscription.group), None
+        )
+        self.broker = (self.subscriber or subscribers[0]).broker if subscribers else "default"
+        self._app_subscriptions = [
+            subscriber.subscription for subscriber in subscribers if subscriber.broker == self.broker
+        ]
         self._connections = {self.broker: connection}
 
     async def connection_to(self, broker: str) -> Connection:
@@ -52,14 +68,17 @@ class Surroundings:
         return self._connections[broker]
 
     async def has_other_groups(self) -> bool | None:
-        """Return whether another group reads the name. None: the app has none, and the broker cannot list all."""
+        """Return whether another group reads this queue or topic.
+
+        Return None if that is unknown: the app has no other group, and the broker cannot list all groups.
+        """
         name = self.subscription.name
         group = self.subscription.group
-        if any(one.group != group for one in self._readers):
+        if any(subscription.group != group for subscription in self._app_subscriptions):
             return True
         with suppress(Unsupported):
             queues = await Administration.of(self.connection).queues()
-            if any(one.name == name and one.group not in ("", group) for one in queues):
+            if any(queue.name == name and queue.group not in ("", group) for queue in queues):
                 return True
             if not isinstance(self.connection, _HidesGroups) or await self.connection.sees_all_groups():
                 return False

@@ -4,37 +4,37 @@
     ├── ConfigError              a key of the configuration, named by its path
     ├── BuildError               one mistake that `App.build()` found; they come together in an ExceptionGroup
     ├── CommandError             a command, or the parent of worker processes, cannot do its job
-    ├── NotRunning               the app, or what hangs on it, is used while it does not run
-    ├── Unsupported              the broker has no such thing, and says so instead of pretending
-    ├── ReplyTimeout             nobody answered a request in time (also a TimeoutError)
+    ├── NotRunning               the app, or an object that needs it, is used while it does not run
+    ├── Unsupported              the broker lacks this feature, and says so instead of pretending
+    ├── ReplyTimeout             a request got no reply in time (also a TimeoutError)
     ├── MessagesMissed           a listener of a broadcast has a gap
-    ├── BrokerError              the connection or what it opened
+    ├── BrokerError              the connection, or a source that it opened, has failed
     │   ├── BrokerUnavailable    transient: the runtime tries again
     │   ├── BrokerRefused        terminal: credentials, a missing table, a version; the app stops
-    │   │   ├── UnknownRefusal   an answer that no list names: an outage, once the broker has connected
+    │   │   ├── UnknownRefusal   an error that no list names: an outage, once the broker has connected
     │   │   └── NotPutBack       dead letters that have no way back to their group
     │   └── BrokerClosed         a handle that was kept past its connection
-    ├── PublishError             one message was not accepted (answered for each message)
-    │   ├── Unroutable           nobody would ever get it
+    ├── PublishError             one message was not accepted (returned for each message)
+    │   ├── Unroutable           no subscriber would ever get it
     │   ├── Rejected             the broker cannot take this message as it is
     │   │   ├── TooLarge
     │   │   └── Duplicate        a unique message waits already
     │   ├── Blocked              the broker takes nothing now, or a queue does not
     │   ├── Unavailable          it was surely not stored: the broker could not be reached
     │   └── OutcomeUnknown       it may be stored: publish again with the same message id
-    ├── SettleError              one settlement changed nothing (answered for each delivery)
+    ├── SettleError              one settlement changed nothing (returned for each delivery)
     │   ├── LeaseLost
-    │   ├── SettleBlocked        something on the server holds the message: the runtime settles it again
+    │   ├── SettleBlocked        something on the server locks the message: the runtime settles it again
     │   ├── StaleDelivery        of a channel that is gone
     │   └── PartitionRevoked
     ├── MessageError             a message that never reaches its handler
     │   ├── DecodeError
     │   └── ArgumentError        a header or another argument of the handler
-    ├── CodecUnavailable         raised by a codec: its schema registry is away; the message waits
+    ├── CodecUnavailable         raised by a codec: its schema registry is unreachable; the message waits
     ├── PartialFailure           raised by a batch handler: these elements failed
     └── WorkerDied               the process that a handler ran in ended (run_in="process")
 
-Messages of errors never hold a password: URLs are shown by `redact`.
+The text of an error never contains a password: URLs are shown by `redact`.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def needs_test_app(error: BaseException) -> bool:
     return isinstance(error, BuildError) and error._needs_test_app
 
 
-def located(error: BaseException) -> str:
+def text_with_location(error: BaseException) -> str:
     """Return the text of an error, with the file and line of the handler on a second line if they are known."""
     location = getattr(error, "location", "")
     return f"{error}\n     at {location}" if location else str(error)
@@ -142,11 +142,11 @@ class Unsupported(StreamError):
 
 
 class MessagesMissed(StreamError):
-    """A listener of `App.listen` may have missed messages. Listen anew, and then reload the state that they change."""
+    """A listener of `App.listen` may have missed messages. Listen again, and then reload the state that they change."""
 
 
 class ReplyTimeout(StreamError, TimeoutError):
-    """A request was not answered in time. It may have been handled. A late answer is counted and dropped."""
+    """A request was not answered in time. It may have been handled. A late reply is counted and dropped."""
 
 
 class BrokerError(StreamError):
@@ -173,7 +173,7 @@ class BrokerRefused(BrokerError):
 
 
 class UnknownRefusal(BrokerUnavailable, BrokerRefused):
-    """The server answers with an error that its back end lists neither as permanent nor as passing.
+    """The server responds with an error that its back end lists neither as permanent nor as transient.
 
     Proxies and new versions of servers have errors of their own, so a running app treats this error as an outage and
     keeps trying. At the first connection the app stops instead, because nothing has worked yet. A single message may
@@ -184,7 +184,7 @@ class UnknownRefusal(BrokerUnavailable, BrokerRefused):
 class NotPutBack(BrokerRefused):
     """Some dead letters cannot be returned to their group alone.
 
-    They stay dead letters. `done` is the number of other dead letters that were put back.
+    They stay dead letters. `done` is the number of other dead letters that were requeued.
     """
 
     def __init__(self, message: str, done: int) -> None:
@@ -254,7 +254,7 @@ class Unavailable(PublishError):
 
 
 class OutcomeUnknown(PublishError):
-    """The connection broke before the answer came. The message may be stored.
+    """The connection broke before the confirmation came. The message may be stored.
 
     Publish it again with the same ``message_id``. An inbox at the consumer removes the duplicate.
     """
@@ -265,8 +265,8 @@ class SettleError(StreamError):
     message again."""
 
     def __init__(self, delivery: Delivery, message: str) -> None:
-        identity = one_line(delivery.message_id)
-        super().__init__(f"{message} (message {identity} of {delivery.name!r}, attempt {delivery.attempt})")
+        message_id = one_line(delivery.message_id)
+        super().__init__(f"{message} (message {message_id} of {delivery.name!r}, attempt {delivery.attempt})")
         self.delivery = delivery
 
 
@@ -275,8 +275,10 @@ class LeaseLost(SettleError):
 
 
 class SettleBlocked(SettleError):
-    """Something on the server prevents the settlement, for example a lock. The delivery still belongs to this
-    process, and the runtime settles it again after a pause."""
+    """Something on the server prevents the settlement, for example a lock.
+
+    The delivery still belongs to this process, and the runtime settles it again after a delay.
+    """
 
 
 class StaleDelivery(SettleError):
@@ -340,23 +342,24 @@ def redact(url: str) -> str:
     """
     if not re.match(r"[\s\"']*[\w+.-]+://", url):
         return "***" if url else ""
-    scheme, separator, rest = url.partition("://")
-    plain = _without_query(rest)
-    if "@" not in plain and not _QUERY.match(rest, len(plain)):
-        plain = rest
-    login, at, place = plain.rpartition("@")
-    place = _without_query(place)
-    hosts, slash, path = place.partition("/")
-    if not all(_PORTED.fullmatch(host) for host in hosts.split(",")):
+    scheme, separator, after_scheme = url.partition("://")
+    without_query = _without_query(after_scheme)
+    # The "?" or "#" may belong to a password.
+    if "@" not in without_query and not _QUERY_START.match(after_scheme, len(without_query)):
+        without_query = after_scheme
+    login, at_sign, location = without_query.rpartition("@")
+    location = _without_query(location)
+    hosts, slash, path = location.partition("/")
+    if not all(_HOST_AND_PORT.fullmatch(host) for host in hosts.split(",")):
         hosts = hosts.partition(":")[0]
         slash = ""
         path = ""
-    shown = f"{scheme}{separator}{login.partition(':')[0]}{at}{hosts}{slash}{path}"
+    shown = f"{scheme}{separator}{login.partition(':')[0]}{at_sign}{hosts}{slash}{path}"
     return re.split(r"[\s;&,]\w+ ?=", shown, maxsplit=1)[0].strip(" \r\n\"'")
 
 
-_QUERY = re.compile(r"\?[a-zA-Z_]+=")
-_PORTED = re.compile(r"(\[[^]]*\]|[^:]*)(:\d*)?")
+_QUERY_START = re.compile(r"\?[a-zA-Z_]+=")
+_HOST_AND_PORT = re.compile(r"(\[[^]]*\]|[^:]*)(:\d*)?")
 
 
 def _without_query(url: str) -> str:

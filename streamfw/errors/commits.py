@@ -1,4 +1,4 @@
-"""The error of a handler whose writes the database refuses only at the commit."""
+"""The error of a handler whose writes the database refuses only at the commit, as for a deferred constraint."""
 
 from __future__ import annotations
 
@@ -7,21 +7,27 @@ from typing import Final
 
 from streamfw.errors import BrokerError
 
-_REFUSAL: Final = "_streamfw_refusal"
+_REFUSAL_ATTRIBUTE: Final = "_streamfw_refusal"
 
 
-def error_of_handler(refusal: BrokerError, translate: Callable[[Exception], Exception] | None) -> Exception:
-    """Return the error that the handler would have got from a commit of its own. `translate` is that of its ORM."""
+def as_handler_error(refusal: BrokerError, translate: Callable[[Exception], Exception] | None) -> Exception:
+    """Return the error that the handler would have got from a commit of its own.
+
+    That is the driver's error behind `refusal`. `translate` turns it into the error of the handler's ORM.
+    """
     error: Exception = refusal
     while isinstance(error.__cause__, Exception):
         error = error.__cause__
     if translate is not None:
         error = translate(error)
     error.add_note("raised by the commit of the handler's transaction")
-    vars(error)[_REFUSAL] = refusal
+    vars(error)[_REFUSAL_ATTRIBUTE] = refusal
     return error.with_traceback(None)
 
 
 def refusal_behind(error: BaseException) -> BrokerError | None:
-    """Return what earlier releases raised instead of `error`, because their programs may have rules for it."""
-    return vars(error).get(_REFUSAL)
+    """Return the `BrokerError` from which `as_handler_error` has made `error`, or None.
+
+    Earlier releases raised that one instead, so their programs may have rules for it.
+    """
+    return vars(error).get(_REFUSAL_ATTRIBUTE)

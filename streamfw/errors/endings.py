@@ -1,4 +1,4 @@
-"""Tells the errors that only fail a message from those that also end the app."""
+"""Distinguishes the errors that only fail a message from those that also end the app."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ def ends_app(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(ends_app, error.exceptions))
     pytest = sys.modules.get("pytest")
-    of_pytest = (pytest.fail.Exception, pytest.skip.Exception) if pytest else ()
-    return isinstance(error, (SystemExit, KeyboardInterrupt, *of_pytest))
+    pytest_errors = (pytest.fail.Exception, pytest.skip.Exception) if pytest else ()
+    return isinstance(error, (SystemExit, KeyboardInterrupt, *pytest_errors))

@@ -8,34 +8,35 @@ from typing import Final
 
 from .passwords import without_passwords
 
-MOST_BYTES: Final = 64 * 1024
-_GAP: Final = b"\n..\n"
+MAX_TRACEBACK_BYTES: Final = 64 * 1024
+_GAP: Final = b"\n..\n"  # stands for the middle of a text that was cut
 
 
-def class_path(kind: type[BaseException]) -> str:
+def class_path(error_class: type[BaseException]) -> str:
     """Return ``module.Name`` for a class, or for its nearest base that another process can import by such a path."""
-    for one in kind.__mro__:
-        module = sys.modules.get(one.__module__)
-        is_public = one.__module__ != "__main__" and getattr(module, one.__qualname__, None) is one
-        if is_public and issubclass(one, BaseException):
-            return f"{one.__module__}.{one.__qualname__}"
+    for base in error_class.__mro__:
+        module = sys.modules.get(base.__module__)
+        is_importable = base.__module__ != "__main__" and getattr(module, base.__qualname__, None) is base
+        if is_importable and issubclass(base, BaseException):
+            return f"{base.__module__}.{base.__qualname__}"
     return "builtins.BaseException"
 
 
 def full_traceback(error: BaseException) -> str:
-    """Return the traceback as Python prints it, without passwords, in at most `MOST_BYTES`."""
+    """Return the traceback as Python prints it, without passwords, in at most `MAX_TRACEBACK_BYTES`."""
     text = "".join(format_exception(error))
-    if len(text) > 2 * MOST_BYTES:  # `shortened` removes this cut, at which half a password would not be recognized
-        text = f"{without_passwords(text[:MOST_BYTES])}\n{without_passwords(text[-MOST_BYTES:])}"
+    # `cut_middle` removes this cut, at which half a password would not be recognized.
+    if len(text) > 2 * MAX_TRACEBACK_BYTES:
+        text = f"{without_passwords(text[:MAX_TRACEBACK_BYTES])}\n{without_passwords(text[-MAX_TRACEBACK_BYTES:])}"
     else:
         text = without_passwords(text)
-    return shortened(text, MOST_BYTES)
+    return cut_middle(text, MAX_TRACEBACK_BYTES)
 
 
-def shortened(text: str, most: int) -> str:
-    """Return the beginning and the end of a text, in at most `most` bytes of UTF-8."""
+def cut_middle(text: str, max_bytes: int) -> str:
+    """Return the beginning and the end of a text, in at most `max_bytes` bytes of UTF-8."""
     encoded = text.encode(errors="backslashreplace")
-    if len(encoded) > most:
-        half = (most - len(_GAP)) // 2
+    if len(encoded) > max_bytes:
+        half = (max_bytes - len(_GAP)) // 2
         encoded = encoded[:half] + _GAP + encoded[-half:]
     return encoded.decode(errors="ignore")

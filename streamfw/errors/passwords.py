@@ -1,4 +1,4 @@
-"""Removes passwords from foreign text."""
+"""Removes passwords from text that other libraries have written, such as their errors."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from streamfw.errors import redact
 
 # Without punctuation at the end, which belongs to the sentence around it.
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,40}://[^\s'\"<>]*[^\s'\"<>),.:;]")
+# A key such as ``password``, its ``=`` or ``":``, and the value.
 _SECRET: Final = re.compile(
     r"(?i)(\bpass|\bpwd|pass(?:word|wd|phrase)|secret|token|api_?key)(\s*=(?!=)\s*|['\"]\s*:\s*(?=b?['\"]))"
     r"(b?'[^']*'|b?\"[^\"]*\"|[^\s,;&)}\]]+)"

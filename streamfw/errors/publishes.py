@@ -1,4 +1,7 @@
-"""Tells the failed publishes that a retry can help from those that it cannot, for handlers, relays and capture."""
+"""Distinguishes the failed publishes that a retry can help from those that it cannot.
+
+Handlers, the relays of an outbox and change data capture use these rules.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,15 @@ WHILE_RUNNING: Final = (
     "in a handler, or inside `async with app.running(subscribe=False):`, which connects and starts no handler"
 )
 """Where a call that needs a connection works. A script may have imported the app of a worker."""
-CALLER_REPORTS: Final = ContextVar("streamfw_caller_reports", default=False)
+CALLER_REPORTS: Final = ContextVar("streamfw_caller_reports", default=False)  # set inside `reported_by_caller`
 
 
 class TransactionFailed(Rejected):
     """The handler's transaction had failed before this publish. The next attempt has a new one."""
 
 
-def caused(error: PublishError, cause: BrokerError) -> PublishError:
-    """Return an answer with its cause, which tells whether a right is missing."""
+def with_cause(error: PublishError, cause: BrokerError) -> PublishError:
+    """Set the cause of a publish's error, and return the error. The cause tells whether a right is missing."""
     error.__cause__ = cause
     return error
 
@@ -33,9 +36,12 @@ def lacks_right(error: BaseException) -> bool:
     return isinstance(error, PublishError) and isinstance(error.__cause__, BrokerError) and error.__cause__.of_rights
 
 
-def is_final(error: BaseException) -> bool:
-    """Return whether the message itself is at fault, so that it may become a dead letter. A right may be granted, and
-    the server of a codec may come back."""
+def is_permanent(error: BaseException) -> bool:
+    """Return whether the message itself is at fault, so that it may become a dead letter.
+
+    That is not so if a right is missing, which may be granted, or if the server of a codec is down, which may come
+    back.
+    """
     return isinstance(error, Rejected) and not lacks_right(error) and not isinstance(error.__cause__, OSError)
 
 
@@ -45,7 +51,7 @@ def never_succeeds(error: BaseException) -> bool:
         return any(map(never_succeeds, error.exceptions))
     if not isinstance(error, Rejected):
         return isinstance(error, Unsupported)
-    return is_final(error) and (error.was_returned or not isinstance(error, Duplicate | TransactionFailed))
+    return is_permanent(error) and (error.was_returned or not isinstance(error, Duplicate | TransactionFailed))
 
 
 @contextmanager

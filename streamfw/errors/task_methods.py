@@ -13,7 +13,7 @@ from typing import Final
 
 from streamfw.util.functions import ATTRIBUTE
 
-_METHODS: Final = frozenset(
+_TASK_METHODS: Final = frozenset(
     {
         "delay",
         "delay_on_commit",
@@ -31,7 +31,7 @@ _COMMON_METHODS: Final = frozenset({"send", "publish"})
 _NO_PAYLOAD: Final = re.compile(
     r"(Sync)?(App|TestApp|Publisher)\.publish\(\) missing 1 required positional argument: 'payload'"
 )
-_ONE_PAYLOAD: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
+_PAYLOAD_HINT: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
 _REMEDY: Final = (
     "a handler of streamfw is a plain function, so publish to the name that it subscribes to, as in "
     '`await app.publish("a name", payload)`. Blocking code uses `SyncApp(app, subscribe=False).publish(..)`'
@@ -43,12 +43,12 @@ def explain_task_method(error: BaseException | None) -> None:
     publish lacks its payload."""
     if type(error) is TypeError and error.args and isinstance(text := error.args[0], str):
         if _NO_PAYLOAD.fullmatch(text):
-            error.args = (f"{text}: {_ONE_PAYLOAD}",)
+            error.args = (f"{text}: {_PAYLOAD_HINT}",)
         return
     if not isinstance(error, AttributeError) or not isinstance(error.name, str):
         return
     if not inspect.isfunction(error.obj) and not inspect.ismethod(error.obj):
         return
-    is_of_tasks = error.name in _METHODS or (error.name in _COMMON_METHODS and hasattr(error.obj, ATTRIBUTE))
-    if is_of_tasks and _REMEDY not in str(error):
+    is_task_method = error.name in _TASK_METHODS or (error.name in _COMMON_METHODS and hasattr(error.obj, ATTRIBUTE))
+    if is_task_method and _REMEDY not in str(error):
         error.args = (f"{error}: {_REMEDY}",)

@@ -1,4 +1,7 @@
-"""The place and the traceback of a handler's error, as bounded text without passwords."""
+"""The location and the traceback of a handler's error, as bounded text without passwords.
+
+The *location* is the innermost line of the app's own code. The frames of streamfw are left out where others exist.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +21,22 @@ from streamfw.util.printable import error_text, printable
 
 from .passwords import without_passwords
 
-MOST_TRACEBACK: Final = 4096  # bytes
-_LINE: Final = 200  # characters of a place, or of a line of a traceback
-_RELATED: Final = 6  # errors in a traceback
-_PACKAGES: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
-_OURS: Final = re.compile(re.escape(os.path.join(_PACKAGES, "streamfw")) + r"(_[a-z]+)?[/\\]")
-_STANDARD: Final = sysconfig.get_path("stdlib")
-_OF_CHILD: Final = "in its process:"  # begins the note in which a child process sends its traceback
-_PLACE: Final = "_streamfw_place"
-_FRAME: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
+MAX_TRACEBACK_BYTES: Final = 4096
+_MAX_LINE_LENGTH: Final = 200  # characters of a location, or of a line of a traceback
+_MAX_RELATED_ERRORS: Final = 6  # in one traceback
+_INSTALL_DIR: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
+_STREAMFW_FILE: Final = re.compile(re.escape(os.path.join(_INSTALL_DIR, "streamfw")) + r"(_[a-z]+)?[/\\]")
+_STDLIB_DIR: Final = sysconfig.get_path("stdlib")
+_CHILD_NOTE_PREFIX: Final = "in its process:"  # begins the note in which a child process sends its traceback
+_LOCATION_ATTRIBUTE: Final = "_streamfw_place"
+_FRAME_LINE: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 
 
 def _cut(text: str, length: int) -> str:
-    """Passwords are removed first, because half a URL is not recognized."""
+    """Return at most `length` characters of a text, without passwords.
+
+    Passwords are removed first, because half a URL is not recognized.
+    """
     return without_passwords(text[: length + 2000])[:length]
 
 
@@ -40,8 +46,8 @@ def summary_of(error: BaseException, length: int = 1024) -> str:
         text = error_text(error)
     except Exception:  # a __str__ may fail
         text = "(its text cannot be had)"
-    size = f" .. ({len(text)} characters)" if len(text) > 10 * length else ""
-    return _cut(f"{type(error).__name__}: {text}", length - len(size)) + size
+    size_suffix = f" .. ({len(text)} characters)" if len(text) > 10 * length else ""
+    return _cut(f"{type(error).__name__}: {text}", length - len(size_suffix)) + size_suffix
 
 
 class _Frame(NamedTuple):
@@ -51,16 +57,17 @@ class _Frame(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def _owner(file: str) -> Literal["streamfw", "python", "package", "app"]:
-    if file.startswith("<call of ") or _OURS.match(file):
+def _origin_of(file: str) -> Literal["streamfw", "python", "package", "app"]:
+    """Return whose code a file is: streamfw's, Python's, an installed package's or the app's."""
+    if file.startswith("<call of ") or _STREAMFW_FILE.match(file):
         return "streamfw"
     if "site-packages" in file or "dist-packages" in file:
         return "package"
-    return "python" if file.startswith((_STANDARD, "<")) or file.endswith(".pyx") else "app"
+    return "python" if file.startswith((_STDLIB_DIR, "<")) or file.endswith(".pyx") else "app"
 
 
 @lru_cache(maxsize=1024)
-def _relative(file: str) -> str:
+def _relative_path(file: str) -> str:
     """Return a file's name below its entry of `sys.path`, which is the same on every machine."""
     try:
         roots = [os.path.join(os.path.abspath(entry), "") for entry in sys.path]
@@ -76,84 +83,101 @@ def _notes(error: BaseException) -> list[str]:
 
 def _frames(error: BaseException) -> list[_Frame]:
     """Return the frames of an error without those of streamfw, or all if there are no others."""
-    frames = [_Frame(one.f_code.co_filename, line, one.f_code.co_name) for one, line in walk_tb(error.__traceback__)]
-    foreign = [frame for frame in frames if _owner(frame.file) != "streamfw"]
-    return foreign if foreign or isinstance(error, StreamError) or _sent_frames(error) else frames
+    frames = [
+        _Frame(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in walk_tb(error.__traceback__)
+    ]
+    foreign = [frame for frame in frames if _origin_of(frame.file) != "streamfw"]
+    return foreign if foreign or isinstance(error, StreamError) or _child_frames(error) else frames
 
 
-def _sent_frames(error: BaseException) -> list[_Frame]:
-    found = [one for note in _notes(error) if note.startswith(_OF_CHILD) for one in _FRAME.findall(note)]
-    return [_Frame(file, int(line), function) for file, line, function in found if _owner(file) != "streamfw"]
+def _child_frames(error: BaseException) -> list[_Frame]:
+    """Return the frames that a child process has sent in a note of the error, without those of streamfw."""
+    matches = [
+        match for note in _notes(error) if note.startswith(_CHILD_NOTE_PREFIX) for match in _FRAME_LINE.findall(note)
+    ]
+    return [_Frame(file, int(line), function) for file, line, function in matches if _origin_of(file) != "streamfw"]
 
 
-def _of_app(frames: Sequence[_Frame]) -> list[_Frame]:
+def _app_frames(frames: Sequence[_Frame]) -> list[_Frame]:
     """Return the frames of the app's own code. If it is installed, that is the package of the outermost frame."""
-    if own := [frame for frame in frames if _owner(frame.file) == "app"]:
+    if own := [frame for frame in frames if _origin_of(frame.file) == "app"]:
         return own
-    installed = [(_relative(one.file).split(os.sep)[0], one) for one in frames if _owner(one.file) == "package"]
+    installed = [
+        (_relative_path(frame.file).split(os.sep)[0], frame) for frame in frames if _origin_of(frame.file) == "package"
+    ]
     return [frame for package, frame in installed if package == installed[0][0]]
 
 
-def _related(error: BaseException) -> Iterator[tuple[str, BaseException]]:
+def _related_errors(error: BaseException) -> Iterator[tuple[str, BaseException]]:
     """Yield the error, the first members of a group, and the causes, each with a heading."""
-    found: list[tuple[str, BaseException]] = [("Traceback", error)]
-    for heading, one in found:
-        yield heading, one
-        members = one.exceptions[:3] if isinstance(one, BaseExceptionGroup) else ()
-        more: list[tuple[str, BaseException | None]] = [("In the group", member) for member in members]
-        more += [
-            ("Caused by", one.__cause__),
-            ("While handling", None if one.__suppress_context__ else one.__context__),
+    related: list[tuple[str, BaseException]] = [("Traceback", error)]  # grows while it is iterated
+    for heading, current in related:
+        yield heading, current
+        members = current.exceptions[:3] if isinstance(current, BaseExceptionGroup) else ()
+        linked: list[tuple[str, BaseException | None]] = [("In the group", member) for member in members]
+        linked += [
+            ("Caused by", current.__cause__),
+            ("While handling", None if current.__suppress_context__ else current.__context__),
         ]
-        for label, other in more:
-            if other is not None and len(found) < _RELATED and all(other is not known for _, known in found):
-                found.append((label, other))
+        for label, other in linked:
+            if (
+                other is not None
+                and len(related) < _MAX_RELATED_ERRORS
+                and all(other is not listed for _, listed in related)
+            ):
+                related.append((label, other))
 
 
-def set_place(error: BaseException, code: CodeType) -> None:
-    """Make a function the place of an error that was noticed only after the function had returned."""
-    vars(error)[_PLACE] = (code.co_filename, code.co_firstlineno, code.co_name)
+def set_location(error: BaseException, code: CodeType) -> None:
+    """Make a function the location of an error that was noticed only after the function had returned."""
+    vars(error)[_LOCATION_ATTRIBUTE] = (code.co_filename, code.co_firstlineno, code.co_name)
 
 
-def place_of(error: BaseException) -> str:
+def error_location(error: BaseException) -> str:
     """Return the innermost line of the app's own code, as in ``shop/billing.py:12 in charge``.
 
-    A group has the place of its first member, and an error without frames that of its cause. Empty if no code has
+    A group has the location of its first member, and an error without frames that of its cause. Empty if no code has
     failed, as for a body that cannot be decoded.
     """
     if isinstance(error, DecodeError):
         return ""
-    for _, one in sorted(_related(error), key=lambda pair: isinstance(pair[1], BaseExceptionGroup)):
-        given = [_Frame(*vars(one)[_PLACE])] if _PLACE in vars(one) else []
-        if frames := given or _sent_frames(one) or _frames(one):
-            file, line, function = (_of_app(frames) or frames)[-1]
-            return printable(f"{_relative(file)}:{line} in {function}", keep="")[-_LINE:]
+    for _, related in sorted(_related_errors(error), key=lambda pair: isinstance(pair[1], BaseExceptionGroup)):
+        explicit = [_Frame(*vars(related)[_LOCATION_ATTRIBUTE])] if _LOCATION_ATTRIBUTE in vars(related) else []
+        if frames := explicit or _child_frames(related) or _frames(related):
+            file, line, function = (_app_frames(frames) or frames)[-1]
+            return printable(f"{_relative_path(file)}:{line} in {function}", keep="")[-_MAX_LINE_LENGTH:]
     return ""
 
 
-def _lines(heading: str, error: BaseException) -> Iterator[str]:
+def _traceback_lines(heading: str, error: BaseException) -> Iterator[str]:
+    """Yield the lines for one error: its most useful frames, its text, and its last notes."""
     frames = _frames(error)
     # The last frames of the app must stay, however deep a library goes below them.
-    shown = {id(frame) for frame in (*frames[:1], *_of_app(frames)[-6:], *frames[-3:])}
+    shown_ids = {id(frame) for frame in (*frames[:1], *_app_frames(frames)[-6:], *frames[-3:])}
     yield f"{heading} (most recent call last):" if frames else f"{heading}:"
-    for at, frame in enumerate(frames):
-        if id(frame) in shown:
-            yield f'  File "{_relative(frame.file)}", line {frame.line}, in {frame.function}'
+    for index, frame in enumerate(frames):
+        if id(frame) in shown_ids:
+            yield f'  File "{_relative_path(frame.file)}", line {frame.line}, in {frame.function}'
             if source := linecache.getline(frame.file, frame.line or 0).strip():
                 yield f"    {source}"
-        elif id(frames[at - 1]) in shown:
+        elif id(frames[index - 1]) in shown_ids:
             yield "  .."
-    yield from summary_of(error, _LINE).splitlines()[:5]
+    yield from summary_of(error, _MAX_LINE_LENGTH).splitlines()[:5]
     for note in _notes(error)[-3:]:
         lines = note.splitlines()
         yield from lines if len(lines) <= 30 else (lines[0], "  ..", *lines[-28:])
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the traceback in at most `MOST_TRACEBACK` bytes, without locals. The error comes before its causes, so
-    that a cut removes those."""
-    parts = ["\n".join(_cut(line, _LINE) for line in _lines(heading, one)) for heading, one in _related(error)]
+    """Return the traceback in at most `MAX_TRACEBACK_BYTES` bytes, without locals.
+
+    The error comes before its causes, so that a cut removes those.
+    """
+    parts = [
+        "\n".join(_cut(line, _MAX_LINE_LENGTH) for line in _traceback_lines(heading, related))
+        for heading, related in _related_errors(error)
+    ]
     encoded = printable("\n\n".join(parts)).encode()
-    if len(encoded) > MOST_TRACEBACK:
-        encoded = encoded[: MOST_TRACEBACK - 3] + b"\n.."
+    if len(encoded) > MAX_TRACEBACK_BYTES:
+        encoded = encoded[: MAX_TRACEBACK_BYTES - 3] + b"\n.."
     return encoded.decode(errors="ignore")

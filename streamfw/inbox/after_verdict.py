@@ -1,4 +1,9 @@
-"""Defers what middleware stores about a success, until no other middleware and no commit can fail the message."""
+"""Defers what middleware stores about a success, until no other middleware and no commit can fail the message.
+
+The *verdict* of a call says which of its messages have succeeded. Middleware such as the inbox passes a *step* to
+`after_verdict`, and the step runs when the verdict is final: after the call's transaction, or without one, after the
+outermost middleware.
+"""
 
 from __future__ import annotations
 
@@ -9,78 +14,90 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from streamfw.message import Message, MessageBatch
-from streamfw.outcome.asking import before_middleware, messages_of, said_successes, successes
+from streamfw.outcome.asking import final_successes, messages_of, own_successes, without_plain_value
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import CURRENT_STEPS
 from streamfw.vocabulary.middleware import Call
 
-Succeeded: TypeAlias = Callable[[Message], bool]
-_Step: TypeAlias = Callable[[Succeeded], Awaitable[object]]
+HasSucceeded: TypeAlias = Callable[[Message], bool]
+_Step: TypeAlias = Callable[[HasSucceeded], Awaitable[object]]
 
 
-class _Call:
-    """The steps that wait for the end of a call without a transaction."""
+class _PendingVerdict:
+    """The verdict of a call without a transaction, and the steps that wait for it."""
 
     def __init__(self, messages: Sequence[Message]) -> None:
-        self.steps = AsyncExitStack()  # it goes on after an error, so every claim is given up
+        self.steps = AsyncExitStack()  # it goes on after an error, so every claim is released
         self.is_over = False
         self._messages = {id(message): message for message in messages}
-        self._failed = dict(self._messages)
+        self._failed = dict(self._messages)  # by `id()`; each message counts as failed until its success is recorded
 
-    def note_success(self, message: Message) -> None:
+    def record_success(self, message: Message) -> None:
         self._failed.pop(id(message), None)
 
-    def succeeded(self, message: Message) -> bool:
+    def has_succeeded(self, message: Message) -> bool:
+        """Return whether a message has succeeded. One that middleware has made is matched by its message id."""
         if id(message) in self._messages:
             return id(message) not in self._failed
         return all(failed.message_id != message.message_id for failed in self._failed.values())  # middleware made it
 
 
-_CALL: Final[ContextVar[_Call]] = ContextVar("streamfw_call")
+_CURRENT_VERDICT: Final[ContextVar[_PendingVerdict]] = ContextVar("streamfw_call")
 
 
 def with_steps_after_verdict(call: Call) -> Call:
-    """Return `call`, a handler in all its middleware, followed by its steps. A transaction runs its steps itself."""
+    """Wrap `call`, a handler in all its middleware, so that its steps run after it. A transaction runs them itself."""
 
-    async def call_with_steps(given: Message | MessageBatch) -> object:
-        current = _Call(messages_of(given))
-        token = _CALL.set(current)
+    async def call_with_steps(message_or_batch: Message | MessageBatch) -> object:
+        verdict = _PendingVerdict(messages_of(message_or_batch))
+        token = _CURRENT_VERDICT.set(verdict)
         try:
-            return await call_noting_successes(given, partial(call, given), current.note_success, is_final=True)
+            return await call_and_record_successes(
+                message_or_batch, partial(call, message_or_batch), verdict.record_success, is_final=True
+            )
         finally:
-            current.is_over = True
-            _CALL.reset(token)
-            await current.steps.aclose()
+            verdict.is_over = True
+            _CURRENT_VERDICT.reset(token)
+            await verdict.steps.aclose()
 
     return call_with_steps
 
 
-async def call_noting_successes(
-    given: Message | MessageBatch,
+async def call_and_record_successes(
+    message_or_batch: Message | MessageBatch,
     call: Callable[[], Awaitable[object]],
-    note: Callable[[Message], None],
+    on_success: Callable[[Message], None],
     is_final: bool,
 ) -> object:
-    """Return or raise what `call` does, and `note` each of the `given` messages that succeeds by that."""
+    """Return or raise what `call` does, and call `on_success` for each message that succeeds by that result.
+
+    `is_final`: the result has passed all middleware.
+    """
     try:
         result = await call()
     except MAY_SUCCEED as raised:
-        _note_each(given, raised, note, is_final)
+        _record_successes(message_or_batch, raised, on_success, is_final)
         raise
-    _note_each(given, result, note, is_final)
+    _record_successes(message_or_batch, result, on_success, is_final)
     return result
 
 
-def _note_each(given: Message | MessageBatch, result: object, note: Callable[[Message], None], is_final: bool) -> None:
-    each = successes(given, result) if is_final else said_successes(given, before_middleware(given, result))
-    for message, succeeded in zip(messages_of(given), each, strict=True):
+def _record_successes(
+    message_or_batch: Message | MessageBatch, result: object, on_success: Callable[[Message], None], is_final: bool
+) -> None:
+    results = (
+        final_successes(message_or_batch, result)
+        if is_final
+        else own_successes(message_or_batch, without_plain_value(message_or_batch, result))
+    )
+    for message, succeeded in zip(messages_of(message_or_batch), results, strict=True):
         if succeeded:
-            note(message)
+            on_success(message)
 
 
-def open_verdict() -> object | None:
-    """Return the current call or transaction, as an object that only tells it from others."""
-    return _CALL.get(None) or CURRENT_STEPS.get(None)
+def current_verdict_owner() -> object | None:
+    """Return the current call or transaction, as an object whose only use is its identity. None outside of both."""
+    return _CURRENT_VERDICT.get(None) or CURRENT_STEPS.get(None)
 
 
 async def after_verdict(step: _Step, if_detached: bool) -> None:
@@ -89,11 +106,11 @@ async def after_verdict(step: _Step, if_detached: bool) -> None:
     Middleware may have left the handler to a task that outlives the call. `if_detached` says whether its messages count
     as successes then, even if the call has failed.
     """
-    if (call := _CALL.get(None)) is not None:
-        if call.is_over:
-            await step(lambda message: if_detached or call.succeeded(message))
+    if (verdict := _CURRENT_VERDICT.get(None)) is not None:
+        if verdict.is_over:
+            await step(lambda message: if_detached or verdict.has_succeeded(message))
         else:
-            call.steps.push_async_callback(step, call.succeeded)
+            verdict.steps.push_async_callback(step, verdict.has_succeeded)
     elif (steps := CURRENT_STEPS.get(None)) is not None:
         after_transaction = partial(step, lambda _: bool(steps.committed))
         if steps.committed is None:

@@ -1,19 +1,19 @@
-"""Saves the work of a process whose messages other processes handle.
+"""Saves the work of an inbox in a process whose messages other processes handle.
 
-Theory of operation
-    If every process gets every message, all of them would ask the store about each one at the same moment, and all but
-    one in vain. So a process that has lost several messages in a row *follows*: its source reads later and more at a
-    time, and one statement asks which of the waiting messages are handled or claimed. The others are claimed as usual,
-    so a follower takes what a busy or dead process leaves. Whoever wins a message stops following.
+If every process gets every message, all of them would query the store about each one at the same moment, and all but
+one in vain. So a process that has lost several messages in a row to others *follows*: its source reads later and more
+at a time, and one statement queries which of the waiting messages are handled or claimed. The others are claimed as
+usual, so a follower takes what a busy or dead process leaves. A process that wins a message stops following.
 
-    Processes that work on a backlog together would all try the same next messages, and advance no faster than one. So a
-    follower that loses a claim pauses for a random time, which grows with the load of the store, and asks anew.
+Processes that work on a backlog together would all try the same next messages, and advance no faster than one. So a
+follower that loses a claim backs off for a random time, which grows with the load of the store, and queries again.
 
-    Only a stored mark lets a message pass unhandled. So a wrong guess costs time, and never a message.
+Only a stored *mark*, the inbox's record of a handled message, lets a message pass unhandled. So a wrong guess costs
+time, and never a message.
 
-    A dead letter or a dropped message gets a mark too, or each other process would try it again. The source asks for
-    that mark after the dead letter is stored. Later messages of its lane wait for it, so that no process handles it
-    after them.
+A dead letter or a dropped message gets a mark too, or each other process would try it again. The source has that mark
+written after the dead letter is stored. Later messages of its lane (its key or partition) wait for it, so that no
+process handles it after them.
 """
 
 from __future__ import annotations
@@ -35,67 +35,73 @@ from streamfw.message.delivery import Delivery
 
 __all__ = ["Followable", "Follower"]
 
-_FOLLOWS: Final = 4  # messages that a process loses in a row until it follows
-# Messages that one statement asks about, if so many wait.
-_FEWEST = 64
-_MOST = 1_000
-_PAUSE: Final = 8  # times the duration of a lost claim, at most
-_LONGEST_PAUSE: Final = 0.25  # seconds
-_HANDLED: Final = 2.0  # seconds that the answer "handled" is used, because marks are removed some day
-_UNHANDLED: Final = 0.09  # seconds that other answers are used
-_Key: TypeAlias = tuple[str, int | None]
-Ask: TypeAlias = Callable[[Sequence[str]], Awaitable[Mapping[str, float]]]
+_LOSSES_TO_FOLLOW: Final = 4  # messages that a process loses in a row until it follows
+# Bounds on the waiting messages that one statement queries, if so many wait.
+_MIN_QUERY_SIZE = 64
+_MAX_QUERY_SIZE = 1_000
+_BACKOFF_FACTOR: Final = 8  # the backoff is at most so many times the duration of a lost claim
+_MAX_BACKOFF_SECONDS: Final = 0.25
+# How long the result "handled" is cached; not for ever, because marks are removed some day.
+_HANDLED_TTL_SECONDS: Final = 2.0
+_UNHANDLED_TTL_SECONDS: Final = 0.09  # how long other results are cached
+_CacheKey: TypeAlias = tuple[str, int | None]
+QueryTaken: TypeAlias = Callable[[Sequence[str]], Awaitable[Mapping[str, float]]]
 
 
 class Follower:
-    """One subscriber of an inbox. `identify`: returns the id of a message's mark. `patience`: seconds that a worker may
-    pause."""
+    """Decides for one subscriber of an inbox whether to follow, and caches what the store knows of waiting messages.
+
+    - `identify`: returns the id of a message's mark.
+    - `patience`: the longest backoff of a worker, in seconds.
+    """
 
     def __init__(self, subscription: Subscription, identify: Callable[[Message], str | None], patience: float) -> None:
         self._subscription = subscription
         self._identify = identify
-        self._patience = min(patience, _LONGEST_PAUSE)
-        # The latter: by the last statement.
-        self._lost = 0
-        self._found = 0
-        self._seen: object = None
-        self._source: Followable | None = None
-        self._answers: dict[_Key, tuple[float | None, float]] = {}  # see `Marks.taken`, and until when that is used
-        self._asking = asyncio.Lock()
-        self._not_before = 0.0
+        self._max_backoff = min(patience, _MAX_BACKOFF_SECONDS)
+        self._losses_in_a_row = 0
+        self._last_taken_count = 0  # ids that the last statement found handled or claimed
+        self._last_source: object = None  # the pump's source at the last check
+        self._source: Followable | None = None  # the same, if it can follow
+        # The result of `Marks.taken` (None: not taken), and until when it is used.
+        self._cache: dict[_CacheKey, tuple[float | None, float]] = {}
+        self._query_lock = asyncio.Lock()
+        self._backoff_until = 0.0
         self.unmarked: dict[str, Delivery] = {}
         """Messages that have ended without a success, until they have their mark."""
 
-    def _followable(self) -> Followable | None:
+    def _followable_source(self) -> Followable | None:
         """Return the source if it can follow. An app that runs again has a new one."""
         source = self._subscription.pump.source
-        if source is not self._seen:
-            self._seen = source
+        if source is not self._last_source:
+            self._last_source = source
             self._source = source if isinstance(source, Followable) else None
-            self._lost = 0
-            self._answers = {}
-            self._asking = asyncio.Lock()
+            self._losses_in_a_row = 0
+            self._cache = {}
+            self._query_lock = asyncio.Lock()
             self.unmarked.clear()
         return self._source
 
     def note(self, won: int, lost: int) -> None:
-        """Count the messages that this process may handle, and those that others have."""
-        if (source := self._followable()) is not None:
-            followed = self._lost >= _FOLLOWS
-            self._lost = 0 if won else self._lost + lost
-            if followed != (self._lost >= _FOLLOWS):
-                source.follow(not followed)
+        """Count the messages that this process may handle and those that others have, and start or stop following."""
+        if (source := self._followable_source()) is not None:
+            was_following = self._losses_in_a_row >= _LOSSES_TO_FOLLOW
+            self._losses_in_a_row = 0 if won else self._losses_in_a_row + lost
+            if was_following != (self._losses_in_a_row >= _LOSSES_TO_FOLLOW):
+                source.follow(not was_following)
 
     def ended(self, message: Message, write: Callable[[str], Awaitable[bool]]) -> None:
-        """Note a dead letter or a dropped message, of any subscriber. `write`: marks it, unless another process is at
-        work on it."""
-        source = self._followable()
+        """Arrange the mark of a dead letter or a dropped message, of any subscriber.
+
+        `write` stores the mark, and returns False if another process is working on the message.
+        """
+        source = self._followable_source()
         if source is None or not isinstance(message, Delivery):
             return
 
         async def mark() -> bool:
             identity = None
-            with suppress(Exception):  # of `key`, which has made it a dead letter
+            with suppress(Exception):  # raised by the inbox's `key`, which is why it is a dead letter
                 identity = self._identify(message)
             if identity and not await write(identity):
                 return False
@@ -107,54 +113,63 @@ class Follower:
 
     def holds_back(self, messages: Iterable[Message]) -> bool:
         """Return whether an earlier message in the lane of one of these waits for its mark."""
-        self.unmarked = {name: one for name, one in self.unmarked.items() if not one.lost}
-        lanes = {one.lane for one in self.unmarked.values()}
-        return any(isinstance(one, Delivery) and one.lane in lanes for one in messages)
+        self.unmarked = {message_id: delivery for message_id, delivery in self.unmarked.items() if not delivery.lost}
+        lanes = {delivery.lane for delivery in self.unmarked.values()}
+        return any(isinstance(message, Delivery) and message.lane in lanes for message in messages)
 
     def collided(self, seconds: float) -> None:
-        """Note that another process was faster, although no answer said so. The claim took `seconds`."""
-        if (now := time.monotonic()) > self._not_before:
-            self._not_before = now + min(self._patience, random.uniform(0, _PAUSE * seconds))
-            self._answers = {key: answer for key, answer in self._answers.items() if answer[0] is not None}
+        """Back off, because another process has won a claim that the cache did not predict.
 
-    async def taken(self, ask: Ask, ids: Sequence[str], message: Message) -> dict[str, float]:
-        """Return what is known of `Marks.taken` for `ids`. `message`: the first of them."""
-        source = self._followable()
-        if source is None or (self._lost < _FOLLOWS and not self._answers):
+        The claim took `seconds`.
+        """
+        if (now := time.monotonic()) > self._backoff_until:
+            self._backoff_until = now + min(self._max_backoff, random.uniform(0, _BACKOFF_FACTOR * seconds))
+            self._cache = {key: entry for key, entry in self._cache.items() if entry[0] is not None}
+
+    async def taken(self, ask: QueryTaken, ids: Sequence[str], message: Message) -> dict[str, float]:
+        """Return the cached results of `Marks.taken` for `ids`: 0 for a mark, or the seconds left of another's claim.
+
+        While following, this first refreshes the cache with `ask`. `message` is the message with the first id.
+        """
+        source = self._followable_source()
+        if source is None or (self._losses_in_a_row < _LOSSES_TO_FOLLOW and not self._cache):
             return {}
-        if self._lost >= _FOLLOWS and not all(map(self._has_answer, ids)):
-            async with self._asking:
-                if not all(map(self._has_answer, ids)):
-                    if (pause := self._not_before - time.monotonic()) > 0:
-                        await asyncio.sleep(pause)
-                    await self._ask(ask, ids, source.waiting_from(message))
+        if self._losses_in_a_row >= _LOSSES_TO_FOLLOW and not all(map(self._is_cached, ids)):
+            async with self._query_lock:
+                if not all(map(self._is_cached, ids)):
+                    if (backoff := self._backoff_until - time.monotonic()) > 0:
+                        await asyncio.sleep(backoff)
+                    await self._refresh_cache(ask, ids, source.waiting_from(message))
         now = time.monotonic()
-        answers = [(one, *self._answers.pop(_key(one), (None, 0.0))) for one in ids]
-        return {one: seconds for one, seconds, until in answers if seconds is not None and until > now}
+        entries = [(identity, *self._cache.pop(_cache_key(identity), (None, 0.0))) for identity in ids]
+        return {identity: seconds for identity, seconds, until in entries if seconds is not None and until > now}
 
-    def _has_answer(self, one: str) -> bool:
-        answer = self._answers.get(_key(one))
-        return answer is not None and answer[1] > time.monotonic()
+    def _is_cached(self, identity: str) -> bool:
+        entry = self._cache.get(_cache_key(identity))
+        return entry is not None and entry[1] > time.monotonic()
 
-    async def _ask(self, ask: Ask, ids: Sequence[str], waiting: Iterable[Message]) -> None:
+    async def _refresh_cache(self, query: QueryTaken, ids: Sequence[str], waiting: Iterable[Message]) -> None:
+        """Query `ids` and those of the next waiting messages in one statement, and cache the results."""
         now = time.monotonic()
-        wanted = {_key(one): one for one in ids}
-        self._answers = {key: answer for key, answer in self._answers.items() if answer[1] > now}
-        answers = self._answers
-        for message in islice(waiting, min(_FEWEST + 2 * self._found, _MOST)):
-            with suppress(Exception):  # of `key`, which fails again where that counts
-                if (one := self._identify(message)) and (key := _key(one)) not in answers:
-                    wanted[key] = one
-        found: dict[_Key, float] = {}
-        with suppress(BrokerError):  # the same, because the id of a later message may be the reason
-            found = {_key(one): seconds for one, seconds in (await ask(list(wanted.values()))).items()}
+        wanted = {_cache_key(identity): identity for identity in ids}
+        self._cache = {key: entry for key, entry in self._cache.items() if entry[1] > now}
+        cache = self._cache
+        for message in islice(waiting, min(_MIN_QUERY_SIZE + 2 * self._last_taken_count, _MAX_QUERY_SIZE)):
+            with suppress(Exception):  # raised by the inbox's `key`, which fails again when the message is handled
+                if (identity := self._identify(message)) and (key := _cache_key(identity)) not in cache:
+                    wanted[key] = identity
+        taken: dict[_CacheKey, float] = {}
+        with suppress(BrokerError):  # ignored too, because the id of a later message may be the reason
+            taken = {
+                _cache_key(identity): seconds for identity, seconds in (await query(list(wanted.values()))).items()
+            }
         now = time.monotonic()
-        self._found = len(found)
+        self._last_taken_count = len(taken)
         for key in wanted:
-            seconds = found.get(key)
-            self._answers[key] = seconds, now + (_HANDLED if seconds == 0 else _UNHANDLED)
+            seconds = taken.get(key)
+            self._cache[key] = seconds, now + (_HANDLED_TTL_SECONDS if seconds == 0 else _UNHANDLED_TTL_SECONDS)
 
 
-def _key(one: str) -> _Key:
-    """Return all that decides whether a message is handled."""
-    return one, one.copy_of if isinstance(one, MarkId) else None
+def _cache_key(identity: str) -> _CacheKey:
+    """Return all parts of a mark's id that decide whether its message is handled."""
+    return identity, identity.copy_of if isinstance(identity, MarkId) else None

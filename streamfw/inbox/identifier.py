@@ -1,4 +1,9 @@
-"""Finds the id under which an inbox marks a message, and warns if that id is missing or ambiguous."""
+"""Finds the id under which an inbox marks a message, and warns if that id is missing or ambiguous.
+
+A *mark* is the stored record that a message was handled. A message's *name* is the topic, subject or route that it was
+published to. A *detour* is a retry loop through a dead letter exchange of RabbitMQ, from which a message returns under
+another name.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +16,24 @@ from streamfw.message import Message
 from streamfw.message.delivery import Delivery
 
 from .first_names import FirstNames
-from .identity import Scope
+from .identity import MarkScope
 from .names import name_finder, reads_several_names
 from .state import InboxState
 
 logger = logging.getLogger("streamfw")
-_NO_ID: Final = (
+_NO_ID_WARNING: Final = (
     "%s: a message has no id, so the inbox handles it and others like it every time: let the publisher set a message "
     "id, or give Inbox(key=) a function that identifies them"
 )
-_NO_NAMES: Final = (
+_NO_TAGS_WARNING: Final = (
     "%s: the store of its inbox has no tags (Marks.tagged), so of two messages with one id and different names, one is "
     "skipped: give them different ids, or let Inbox(key=) include the name"
 )
-SEVERAL_NAMES: Final = (
+SEVERAL_NAMES_WARNING: Final = (
     "%s: one key of its inbox can arrive under several topics, subjects or routing keys, and is then handled once for "
     "each: write Inbox(key=.., per_name=False) to handle it once in all, or per_name=True to keep this"
 )
-_SHARED_ROUTE: Final = (
+_SHARED_ROUTE_WARNING: Final = (
     "%s: a retry loop returns messages by the exchange and routing key of other events, so after a restart the inbox "
     "can skip one of two events with the same id or key: give the loop a routing key of its own"
 )
@@ -39,14 +44,18 @@ def message_id(message: Message) -> str:
     return message.message_id
 
 
-class Identifier:
-    """The ids of one subscriber, whose marks are stored under `consumer`. For `key` and `per_name`, see `Inbox`."""
+class MessageIdentifier:
+    """Finds the mark ids for one subscriber, whose marks are stored under `consumer`.
+
+    For `key` and `per_name`, see `Inbox`. `falls_back_to_id`: a message for which `key` returns nothing is marked by
+    its message id.
+    """
 
     def __init__(
         self,
         state: InboxState,
         subscriber: UsingSubscriber,
-        scope: Scope,
+        scope: MarkScope,
         key: Callable[[Message], str | None],
         per_name: bool | None,
         falls_back_to_id: bool,
@@ -54,38 +63,41 @@ class Identifier:
         subscription = subscriber.subscription
         self.consumer = f"{subscription.group}/{subscription.name}"
         self._state = state
-        self._where = subscriber.where
+        self._where = subscriber.where  # names the subscriber in warnings
         self._scope = scope
         self._key = key
         self._falls_back_to_id = falls_back_to_id
-        self._names_of = name_finder(subscription) if per_name in (None, True) else None
+        self._names_of = name_finder(subscription) if per_name in (None, True) else None  # None if names do not count
         # If the options show several names, the build has warned already.
-        self._watches_names = per_name is None and key is not message_id and not reads_several_names(subscription)
+        self._warns_of_several_names = (
+            per_name is None and key is not message_id and not reads_several_names(subscription)
+        )
         self._first_names = FirstNames()
-        self._warned: set[str] = set()
+        self._warned: set[str] = set()  # the warnings that were logged
 
     def identify(self, message: Message) -> str | None:
         """Return the id of a message's mark. None: it gets no mark, and is always handled."""
         identity = self._key(message)
         if self._falls_back_to_id and identity in (None, ""):
             identity = message.message_id
+        # This process made up the id, so a copy would have another.
         if identity is message.message_id and isinstance(message, Delivery) and message.local_id:
             identity = ""
         if identity == "":
-            self._warn_once(_NO_ID)
+            self._warn_once(_NO_ID_WARNING)
         if identity is None or identity == "":
             return None
-        name, latest = (None, None) if self._names_of is None else self._names_of(message)
-        self._first_names.note(name)
-        if self._watches_names and len(self._first_names) > 1:
-            self._warn_once(SEVERAL_NAMES)
-        if latest not in (None, name) and latest in self._first_names:
-            self._warn_once(_SHARED_ROUTE)
-            latest = name
+        name, returned_as = (None, None) if self._names_of is None else self._names_of(message)
+        self._first_names.record(name)
+        if self._warns_of_several_names and len(self._first_names) > 1:
+            self._warn_once(SEVERAL_NAMES_WARNING)
+        if returned_as not in (None, name) and returned_as in self._first_names:
+            self._warn_once(_SHARED_ROUTE_WARNING)
+            returned_as = name
         if self._state.marks.tagged:
-            return self._scope.mark_id(identity, message, name, latest)
+            return self._scope.mark_id(identity, message, name, returned_as)
         if name is not None:
-            self._warn_once(_NO_NAMES)
+            self._warn_once(_NO_TAGS_WARNING)
         return identity
 
     def _warn_once(self, text: str) -> None:

@@ -1,16 +1,20 @@
-"""Tells messages apart that have the same id.
+"""Builds the ids of the inbox's marks, so that different messages with the same message id are told apart.
 
-An id that a broker makes from a position returns when the topic or stream is created again. Such a message is known by
+A *mark* records that a message was handled. A `MarkId` has the message id and several *tags*, which are 64-bit hashes;
+its docstring says which of them are written and which are searched. Every tag includes the app and the broker.
+
+An id that a broker makes from a position recurs when the topic or stream is created again. Such a message is known by
 its id, time and content. A copy of it, such as a requeued dead letter, has the id and the content but another time.
 
-A position in a database's log returns after a restore. Such a message is known by its id and time. Its mark also has
-the plain tag, which is all that an earlier release writes and reads.
+A position in a database's log recurs after a restore. Such a message (`timed_id`) is known by its id and time. Its mark
+also has the plain tag, which is all that an earlier release writes and reads.
 
-A pattern or a binding brings messages of several names to one subscriber. Such a message is known by its id and name.
-Its mark also has the tag without the name, which is all that 0.6 writes and reads. A mark with only that tag counts for
-every name.
+A pattern or a binding brings messages of several names (topics, subjects or routes) to one subscriber. Such a message
+is known by its id and name. Its mark also has the tag without the name, which is all that release 0.6 writes and reads.
+A mark with only that tag counts for every name.
 
-0.7 knows a message that has made a detour by the name under which it returned. That name gives the `former` tag.
+Release 0.7 knows a message that has made a detour through a dead letter exchange by the name under which it returned.
+That name gives the `former` tag.
 
 The tags are stored, so their recipe must never change.
 """
@@ -25,40 +29,49 @@ from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
 
 
-class Scope:
-    """The marks of one app for the messages of one of its brokers. They are kept for `keep` seconds."""
+class MarkScope:
+    """Builds the mark ids of one app for the messages of one of its brokers. The marks are kept for `keep` seconds."""
 
     def __init__(self, app: str, broker: str, keep: float) -> None:
-        self._tag = _tag(app, broker)
+        self._scope_tag = _hash_tag(app, broker)
         self._keep = keep
 
-    def mark_id(self, identity: str, message: Message, name: str | None = None, latest: str | None = None) -> MarkId:
-        """Return the id under which `message` is marked. `name`, `latest`: see `Names`."""
-        mark = self._nameless(identity, message)
+    def mark_id(
+        self, identity: str, message: Message, name: str | None = None, returned_as: str | None = None
+    ) -> MarkId:
+        """Return the id under which `message` is marked.
+
+        `identity` is the result of the inbox's `key`. `name` is the name that the message was published to, if names
+        count, and `returned_as` the one under which it has returned from a detour.
+        """
+        mark = self._mark_without_name(identity, message)
         if name is None:
             return mark
         if identity == message.message_id and isinstance(message, Delivery):
             if message.timed_id:
-                mark.content = _tag(self._tag, name)  # the tag of its requeued dead letter
+                mark.content = _hash_tag(self._scope_tag, name)  # the tag of its requeued dead letter
                 return mark
             if message.id_is_position():
                 return mark
             if _is_position_in(name, identity):
                 return _maybe_requeued(mark, name)
-        return _with_name(mark, name, latest)
+        return _with_name(mark, name, returned_as)
 
-    def _nameless(self, identity: str, message: Message) -> MarkId:
+    def _mark_without_name(self, identity: str, message: Message) -> MarkId:
+        """Return the mark id that a message has if its name does not count."""
         mark = MarkId(identity)
-        mark.tag = self._tag
-        is_id = identity == message.message_id
-        if is_id and isinstance(message, Delivery) and message.timed_id:
-            mark.content = self._tag
+        mark.tag = self._scope_tag
+        is_message_id = identity == message.message_id
+        if is_message_id and isinstance(message, Delivery) and message.timed_id:
+            mark.content = self._scope_tag
             mark.copy_of = mark.content
+            # Odd, so that the result always differs from the plain tag.
             mark.tag ^= round(message.timestamp * 10**6) * 2 + 1
-        elif is_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
-            content = _tag(self._tag, message.key, body=message.body)
+        # The id ends like a position.
+        elif is_message_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
+            content = _hash_tag(self._scope_tag, message.key, body=message.body)
             if (isinstance(message, Delivery) and message.id_is_position()) or _id_is_origin(message):
-                tag = content if _id_is_origin(message) else _tag(content, float(message.timestamp))
+                tag = content if _id_is_origin(message) else _hash_tag(content, float(message.timestamp))
                 mark = MarkId(f"{identity}#{tag}")
                 mark.tag = tag
                 mark.content = content
@@ -74,27 +87,31 @@ def failure_mark(mark: MarkId) -> MarkId:
     """Return an id that counts as marked if a fan-out has written `mark` for a dead letter or a dropped message."""
     failure = MarkId(f"{mark}#failed")
     failure.message_id = mark.message_id
-    failure.tag = _tag(mark.tag, "failed")
+    failure.tag = _hash_tag(mark.tag, "failed")
     return failure
 
 
-def _with_name(nameless: MarkId, name: str, latest: str | None) -> MarkId:
-    tag = _tag(nameless.tag, name)
+def _with_name(nameless: MarkId, name: str, returned_as: str | None) -> MarkId:
+    """Return the mark id for one name of a message. It also carries the tag without the name."""
+    tag = _hash_tag(nameless.tag, name)
     mark = MarkId(f"{nameless.message_id}#{tag}")
     mark.message_id = nameless.message_id
     mark.tag = tag
     mark.content = nameless.tag
     mark.copy_of = nameless.tag
-    if latest not in (None, name):
-        mark.former = _tag(nameless.tag, latest)
+    if returned_as not in (None, name):
+        mark.former = _hash_tag(nameless.tag, returned_as)
     mark.published = nameless.published
     mark.keep = nameless.keep
     return mark
 
 
 def _maybe_requeued(nameless: MarkId, name: str) -> MarkId:
-    """Return the mark for an id that only looks like a position. The record at that position covers it by its content,
-    because the message may be its requeued dead letter."""
+    """Return the mark for an id that only looks like a position.
+
+    The mark of the record at that position covers it by its content, because the message may be that record's requeued
+    dead letter.
+    """
     if nameless.content is not None:  # it is known by its content already
         return nameless
     mark = _with_name(nameless, name, None)
@@ -113,7 +130,8 @@ def _id_is_origin(message: Message) -> bool:
     return message.message_id == "-".join(filter(None, parts))
 
 
-def _tag(*parts: object, body: bytes = b"") -> int:
+def _hash_tag(*parts: object, body: bytes = b"") -> int:
+    """Return a signed 64-bit hash of `parts` and `body`."""
     digest = blake2b(ascii(parts).encode(), digest_size=8)
     digest.update(body)
     return int.from_bytes(digest.digest(), signed=True)

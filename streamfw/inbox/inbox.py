@@ -3,13 +3,13 @@
     app = App(bill, brokers={"default": "kafka://..", "db": "postgres://.."}, store="db", middleware=[Inbox()])
 
 Theory of operation
-    Every broker delivers some messages twice, and publishers repeat messages whose answer was lost. The inbox marks the
-    message ids of handled messages in a store. `Inbox` has the options, and chooses a mode for each subscriber. Each
-    mode has its module in `modes`: `transactional`, `done` and `claim`.
+    Every broker delivers some messages twice, and publishers repeat messages whose confirmation was lost. The inbox
+    marks the message ids of handled messages in a store. `Inbox` has the options, and chooses a mode for each
+    subscriber. Each mode has its module in `modes`: `transactional`, `done` and `claim`.
 
     Marks are removed after `keep`. A message that comes again later counts as new.
 
-    While the store cannot be reached, no handler begins, and no attempt is counted. Handlers that have succeeded wait
+    While the store cannot be reached, no handler starts, and no attempt is counted. Handlers that have succeeded wait
     until their marks are written.
 """
 
@@ -24,8 +24,8 @@ from typing import Any, Final, Literal, TypeAlias
 from streamfw.broker import Health, Subscription
 from streamfw.brokerkit.leases.keeping import keep_renewing
 from streamfw.brokerkit.leases.term import term_of
-from streamfw.brokerkit.option_errors import near, no_broker
-from streamfw.brokerkit.store.naming import APP_STORE, store_named
+from streamfw.brokerkit.option_errors import describe_unknown_broker, near
+from streamfw.brokerkit.store.naming import APP_STORE, resolve_store_name
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore, owner_name
@@ -34,13 +34,13 @@ from streamfw.errors import BrokerError
 from streamfw.message import Message
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import Steps
-from streamfw.util.conversions import member_value
+from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.middleware import Middleware, Next
 
-from .identifier import SEVERAL_NAMES, Identifier, message_id
-from .identity import Scope
+from .identifier import SEVERAL_NAMES_WARNING, MessageIdentifier, message_id
+from .identity import MarkScope
 from .locks import is_set_within
-from .modes.base import Mode
+from .modes.base import BaseMode
 from .modes.claim import ClaimMode
 from .modes.done import DoneMode
 from .modes.transactional import TransactionalMode
@@ -49,11 +49,11 @@ from .state import InboxState
 
 logger = logging.getLogger("streamfw")
 InboxMode: TypeAlias = Literal["transactional", "done", "claim"]
-_PRUNE: Final = 5.0  # seconds between two removals of old marks
-_MORE: Final = 0.1  # the same, while there are more of them
-_LONGEST: Final = timedelta(days=2_000_000)  # Postgres has no earlier dates
-_STEP: Final = 2_000  # marks that one statement removes at most, so that it never blocks a handler for long
-_MODES: Final[dict[str, type[Mode]]] = {"transactional": TransactionalMode, "done": DoneMode, "claim": ClaimMode}
+_PRUNE_SECONDS: Final = 5.0  # between two removals of old marks
+_PRUNE_BACKLOG_SECONDS: Final = 0.1  # the same, while there are more of them
+_MAX_KEEP: Final = timedelta(days=2_000_000)  # Postgres has no earlier dates
+_PRUNE_BATCH_SIZE: Final = 2_000  # marks that one statement removes at most, so that it never blocks a handler for long
+_MODES: Final[dict[str, type[BaseMode]]] = {"transactional": TransactionalMode, "done": DoneMode, "claim": ClaimMode}
 
 
 class Inbox(Component):
@@ -84,7 +84,7 @@ class Inbox(Component):
     """
 
     name = "inbox"
-    prunes_every: float | None = None
+    prunes_every: float | None = None  # seconds between two removals of old marks, instead of the default
 
     def __init__(
         self,
@@ -98,9 +98,9 @@ class Inbox(Component):
         owner: str | None = None,
         scope: str | None = None,
     ) -> None:
-        store = member_value(store)
-        self._store = store
-        self._given_store = store
+        store = enum_value(store)
+        self._store = store  # `use_store` resolves it at build
+        self._store_option = store
         self._mode = mode
         self._key = key
         self._per_name = per_name
@@ -108,8 +108,8 @@ class Inbox(Component):
         self._scope = scope
         self._state = InboxState(owner, lease)
         self._state.trouble = Trouble(logger, f"using the inbox in {store!r}")
-        self._renewing = Trouble(logger, "renewing the claims of the inbox")
-        self._modes: dict[Subscription, Mode] = {}
+        self._renewal_trouble = Trouble(logger, "renewing the claims of the inbox")
+        self._modes: dict[Subscription, BaseMode] = {}
 
     @property
     def store(self) -> str:
@@ -117,8 +117,8 @@ class Inbox(Component):
         return self._store
 
     def use_store(self, store: str | None) -> None:
-        """Note the store of the app. Called at build."""
-        self._store = store_named(self._given_store, store)
+        """Record the store of the app. Called at build."""
+        self._store = resolve_store_name(self._store_option, store)
         self._state.trouble = Trouble(logger, f"using the inbox in {self._store!r}")
 
     # -- as a component
@@ -127,14 +127,14 @@ class Inbox(Component):
         """See `Component.check`."""
         broker = use.brokers.get(self._store)
         if broker is None:
-            yield f"{no_broker(self._store)} that could store the marks{near(self._store, use.brokers)}"
+            yield f"{describe_unknown_broker(self._store)} that could store the marks{near(self._store, use.brokers)}"
         elif not broker.offers(MarkStore):
             yield f"broker {self._store!r} cannot store marks: set the app's `store`, or name a database: Inbox('db')"
         mode: object = self._mode
         if mode not in (None, "transactional", "done", "claim"):
             yield f"mode={self._mode!r}: transactional, done or claim is needed"
         keep: object = self._keep
-        if not isinstance(keep, timedelta) or not timedelta(0) <= keep <= _LONGEST:
+        if not isinstance(keep, timedelta) or not timedelta(0) <= keep <= _MAX_KEEP:
             yield f"keep={keep!r}: a timedelta of 0 to 2,000,000 days is needed, as in keep=timedelta(days=7)"
         lease: object = self._state.lease
         if not isinstance(lease, int | float) or not 0 < lease < 10**9:
@@ -146,47 +146,54 @@ class Inbox(Component):
             yield f"per_name={self._per_name!r}: True or False is needed"
         if use.publishes:
             yield "it is for handlers, not for publishes: write middleware=[Inbox(..)]"
-        for one in use.subscribers:
-            if self.mode_of(one) == "transactional" and one.store != self._store:
-                how = "True" if one.broker == self._store else repr(self._store)
-                yield f"mode='transactional': {one.where} does not run in a transaction of it: transactional={how}"
+        for subscriber in use.subscribers:
+            if self.mode_of(subscriber) == "transactional" and subscriber.store != self._store:
+                value = "True" if subscriber.broker == self._store else repr(self._store)
+                yield (
+                    f"mode='transactional': {subscriber.where} does not run in a transaction of it: "
+                    f"transactional={value}"
+                )
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
         state = self._state
-        state.replaced = None
-        state.term = term_of(state.lease)
+        state.replaced_error = None
+        state.claim_seconds = term_of(state.lease)
         state.marks = MarkStore.of(app.connection(self._store)).marks()
-        await state.marks.known("", [""])  # a missing migration ends the start, and fails no message
+        await state.marks.known("", [""])  # a missing migration stops the start, and fails no message
         state.trouble.worked()
         if owner_name(state.owner):
             await state.marks.own(state.owner)
-        state.ending = asyncio.Event()
+        state.stopping = asyncio.Event()
         if self._mode == "claim":
-            keep_renewing(supervisor_of(self), "the claims of the inbox", self._renew, state.term, self._renewing)
+            keep_renewing(
+                supervisor_of(self), "the claims of the inbox", self._renew, state.claim_seconds, self._renewal_trouble
+            )
 
     async def run(self) -> None:
         """Remove old marks. While no message arrives, these removals also tell health whether the database works."""
         state = self._state
-        pause = self.prunes_every or _PRUNE
-        usual = pause
-        while not await is_set_within(pause, state.ending):
+        delay = self.prunes_every or _PRUNE_SECONDS
+        usual_delay = delay
+        while not await is_set_within(delay, state.stopping):
             consumers = {mode.consumer for mode in self._modes.values()}
             try:
-                removed = await state.watched(state.marks.expire(consumers, self._keep.total_seconds(), _STEP))
-                pause = _MORE if removed >= _STEP else usual
+                removed = await state.await_store(
+                    state.marks.expire(consumers, self._keep.total_seconds(), _PRUNE_BATCH_SIZE)
+                )
+                delay = _PRUNE_BACKLOG_SECONDS if removed >= _PRUNE_BATCH_SIZE else usual_delay
             except BrokerError as error:
                 if not error.transient:
                     raise
-                pause = state.retry_after
-        if state.replaced is not None:
-            raise state.replaced
+                delay = state.retry_after
+        if state.replaced_error is not None:
+            raise state.replaced_error
 
     async def _renew(self) -> None:
         """Renew claims until `close`, because handlers run on during a drain."""
         state = self._state
         if state.locks.by_key:
-            await state.marks.renew(state.owner, state.term, list(state.locks.by_key))
+            await state.marks.renew(state.owner, state.claim_seconds, list(state.locks.by_key))
 
     async def close(self) -> None:
         """See `Component.close`."""
@@ -194,12 +201,12 @@ class Inbox(Component):
 
     def health(self) -> Health:
         """Fail while the store cannot be reached."""
-        text = self._state.trouble.text or self._renewing.text
+        text = self._state.trouble.text or self._renewal_trouble.text
         return Health(text is None, text or "")
 
     def stop(self) -> None:
         """See `Component.stop`."""
-        self._state.ending.set()
+        self._state.stopping.set()
 
     def gauges(self) -> dict[str, float]:
         """Return the number of duplicates that were skipped."""
@@ -213,11 +220,17 @@ class Inbox(Component):
 
     def mode_of(self, subscriber: UsingSubscriber) -> InboxMode | None:
         """Return the mode for a subscriber, or None if a later inbox in its middleware has the same database and key.
-        Only that later inbox applies, because it would take the marks of this one for duplicates."""
+
+        Only that later inbox applies, because it would take the marks of this one for duplicates.
+        """
         return self._mode_among(subscriber.middleware, subscriber.store, subscriber.marked)
 
     def _mode_among(self, middleware: Sequence[object], database: str | None, is_required: bool) -> InboxMode | None:
-        for layer in _inside(self, middleware):
+        """Do the work of `mode_of`.
+
+        `database` is that of the subscriber's transaction. `is_required`: it relies on a mark.
+        """
+        for layer in _middleware_inside(self, middleware):
             if isinstance(layer, Inbox) and (layer._store, layer._key) == (self._store, self._key):
                 return None
         if database == self._store and (is_required or not self._mode):
@@ -245,22 +258,25 @@ class Inbox(Component):
         return mode.early_marks if isinstance(mode, TransactionalMode) else lambda messages, steps: None
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
-        """See `Component.message_ended`, and `Follower`."""
+        """Have a dead letter or a dropped message marked, so that other processes skip it; see `Follower`."""
         for mode in self._modes.values() if outcome is not ACK else ():
             mode.follower.ended(message, mode.mark_failed)
 
-    def _mode_for(self, subscriber: UsingSubscriber) -> Mode | None:
-        """Return the part that serves a subscriber. None: the inbox does not apply, or `check` reports a mistake."""
-        kind = _MODES.get(str(self.mode_of(subscriber)))
+    def _mode_for(self, subscriber: UsingSubscriber) -> BaseMode | None:
+        """Return the `BaseMode` that serves a subscriber.
+
+        None: the inbox does not apply, or `check` reports a mistake.
+        """
+        mode_class = _MODES.get(str(self.mode_of(subscriber)))
         keep: object = self._keep
-        if kind is None or not isinstance(keep, timedelta):
+        if mode_class is None or not isinstance(keep, timedelta):
             return None
         if subscriber.subscription not in self._modes:
-            scope = Scope(self._scope or subscriber.app, subscriber.broker, keep.total_seconds())
+            scope = MarkScope(self._scope or subscriber.app, subscriber.broker, keep.total_seconds())
             falls_back = self._falls_back_to_id(subscriber)
-            ids = Identifier(self._state, subscriber, scope, self._key, self._per_name, falls_back)
-            inner = _inside(self, subscriber.middleware)
-            self._modes[subscriber.subscription] = kind(self._state, subscriber, ids, inner)
+            identifier = MessageIdentifier(self._state, subscriber, scope, self._key, self._per_name, falls_back)
+            inner = _middleware_inside(self, subscriber.middleware)
+            self._modes[subscriber.subscription] = mode_class(self._state, subscriber, identifier, inner)
         return self._modes[subscriber.subscription]
 
     def _forget_subscriber(self, subscriber: UsingSubscriber) -> None:
@@ -276,9 +292,11 @@ class Inbox(Component):
         if not is_marked_here and subscriber.subscription.letters_of is None:
             return False
         scope = self._scope or subscriber.app
-        inboxes = [one for one in subscriber.middleware if isinstance(one, Inbox) and one.mode_of(subscriber)]
-        sharing = [one for one in inboxes if one._store == self._store and (one._scope or subscriber.app) == scope]
-        return sharing[:1] == [self] and all(one._key is not message_id for one in sharing)
+        inboxes = [layer for layer in subscriber.middleware if isinstance(layer, Inbox) and layer.mode_of(subscriber)]
+        sharing = [
+            inbox for inbox in inboxes if inbox._store == self._store and (inbox._scope or subscriber.app) == scope
+        ]
+        return sharing[:1] == [self] and all(inbox._key is not message_id for inbox in sharing)
 
 
 def transactional_inboxes(subscriber: UsingSubscriber) -> list[Inbox]:
@@ -292,7 +310,7 @@ def inbox_warnings(subscriber: UsingSubscriber) -> Iterable[str]:
     inboxes = [layer for layer in subscriber.middleware if isinstance(layer, Inbox) and layer.mode_of(subscriber)]
     lacks_choice = any(inbox._per_name is None and inbox._key is not message_id for inbox in inboxes)
     if lacks_choice and reads_several_names(subscriber.subscription):
-        yield SEVERAL_NAMES % subscriber.where
+        yield SEVERAL_NAMES_WARNING % subscriber.where
     for inbox in inboxes:
         scope: object = inbox._scope or subscriber.app
         if not isinstance(scope, str):
@@ -302,6 +320,6 @@ def inbox_warnings(subscriber: UsingSubscriber) -> Iterable[str]:
             )
 
 
-def _inside(inbox: Inbox, middleware: Sequence[object]) -> Sequence[object]:
+def _middleware_inside(inbox: Inbox, middleware: Sequence[object]) -> Sequence[object]:
     """Return the middleware between an inbox and the handler."""
     return middleware[middleware.index(inbox) + 1 :] if inbox in middleware else ()

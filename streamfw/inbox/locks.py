@@ -1,7 +1,8 @@
 """Locks on message ids, which keep the copies of a message from running at the same time in one process.
 
-The *holder* of a lock is one call or transaction; see `open_verdict`. Middleware further out may pass a message to the
-inbox several times, and may roll back a savepoint in between. So a lock is reentrant, and remembers the earlier calls.
+The *holder* of a lock is one call or transaction; see `current_verdict_owner`. Middleware further out may pass a
+message to the inbox several times, and may roll back a savepoint in between. So a lock is reentrant, and remembers the
+earlier calls.
 """
 
 from __future__ import annotations
@@ -17,36 +18,45 @@ from streamfw.message import Message, MessageBatch
 from streamfw.outcome.asking import messages_of
 from streamfw.unit_of_work import current_unit
 
-from .after_verdict import Succeeded, open_verdict
+from .after_verdict import HasSucceeded, current_verdict_owner
 
 
-class _Admission(msgspec.Struct):
-    """The last call for a message. `stands` is false if a rollback to a savepoint has undone it, with its mark."""
+class _HandlerCall(msgspec.Struct):
+    """The last call of the handler for a message.
+
+    `is_in_effect` returns False once a rollback to a savepoint has undone it, with its mark.
+    """
 
     message: Message
-    stands: Callable[[], bool]
+    is_in_effect: Callable[[], bool]
     succeeded: bool = False
 
 
 class IdLocks:
-    """The locks of one inbox. A key is a consumer and a message id."""
+    """The locks of one inbox.
+
+    A key is a consumer (the name under which a subscriber stores its marks) and a message id.
+    """
 
     def __init__(self) -> None:
         self.by_key: dict[tuple[str, str], IdLock] = {}
         self.by_holder: dict[object, IdLock] = {}
 
-    async def acquire(self, keys: set[tuple[str, str]], patience: float) -> IdLock | None:
-        """Lock keys for the current call or transaction. Return None if others hold some after `patience` seconds."""
-        holder = open_verdict() or object()
-        while busy := [lock for lock in map(self.by_key.get, keys) if lock and lock.holder is not holder]:
-            began = time.monotonic()
-            if not await is_set_within(patience, busy[0].ended):
+    async def acquire(self, keys: set[tuple[str, str]], timeout: float) -> IdLock | None:
+        """Lock keys for the current call or transaction.
+
+        Return None if others still hold some after `timeout` seconds.
+        """
+        holder = current_verdict_owner() or object()
+        while blocking := [lock for lock in map(self.by_key.get, keys) if lock and lock.holder is not holder]:
+            started_at = time.monotonic()
+            if not await is_set_within(timeout, blocking[0].released):
                 return None
-            patience -= time.monotonic() - began
+            timeout -= time.monotonic() - started_at
         return self.enter(keys, holder)
 
     def enter(self, keys: set[tuple[str, str]], holder: object) -> IdLock:
-        """Add free keys to the lock of `holder`. Each entry needs its `release`."""
+        """Add free keys to the lock of `holder`. Each call needs one `release`."""
         lock = self.by_holder.get(holder)
         if lock is None:
             lock = IdLock(holder)
@@ -57,7 +67,7 @@ class IdLocks:
         return lock
 
     async def release(self, lock: IdLock, last_step: Callable[[], Awaitable[None]] | None = None) -> None:
-        """End one entry. After the last one, run `last_step`, and then free the keys."""
+        """Undo one `enter`. After the last one, run `last_step`, and then free the keys."""
         lock.entries -= 1
         if lock.entries:
             return
@@ -69,88 +79,103 @@ class IdLocks:
         finally:
             for key in lock.keys:
                 del self.by_key[key]
-            lock.ended.set()
+            lock.released.set()
 
 
 class IdLock:
-    """The ids of one holder. `early`: the messages whose marks its transaction has written with ``BEGIN``. `claimed`:
-    the ids that it has claimed in the store."""
+    """The ids that one holder has locked, and the calls of the handler that it has made for them."""
 
     def __init__(self, holder: object) -> None:
         self.holder = holder
-        self.entries = 0
-        self.early: Sequence[Message] = ()
+        self.entries = 0  # how often it was entered and not yet released
+        self.marked_early: Sequence[Message] = ()  # the messages whose marks its transaction has written with ``BEGIN``
         self.keys: set[tuple[str, str]] = set()
-        self.claimed: set[str] = set()
-        self.ended = asyncio.Event()
-        self._admitted: dict[str, _Admission] = {}
-        self._running: dict[tuple[str, str], asyncio.Event] = {}
+        self.claimed: set[str] = set()  # the ids that it has claimed in the store
+        self.released = asyncio.Event()
+        self._last_calls: dict[str, _HandlerCall] = {}  # by the id of the mark
+        self._running: dict[tuple[str, str], asyncio.Event] = {}  # by key: set when the call that runs for it has ended
 
     @asynccontextmanager
     async def one_at_a_time(self, keys: set[tuple[str, str]]) -> AsyncGenerator[bool, None]:
         """Wait for the calls that middleware runs at the same time for these keys. Yield whether there were any."""
-        overlaps = False
-        while busy := keys & self._running.keys():
-            overlaps = True
-            await self._running[busy.pop()].wait()
+        did_overlap = False
+        while running_keys := keys & self._running.keys():
+            did_overlap = True
+            await self._running[running_keys.pop()].wait()
         ended = asyncio.Event()
         self._running.update(dict.fromkeys(keys, ended))
         try:
-            yield overlaps
+            yield did_overlap
         finally:
             for key in keys:
                 del self._running[key]
             ended.set()
 
-    def sort(
-        self, given: Message | MessageBatch, ids: Sequence[str | None], overlaps: bool, marks_first: bool
+    def classify(
+        self, message_or_batch: Message | MessageBatch, ids: Sequence[str | None], did_overlap: bool, marks_first: bool
     ) -> tuple[set[str], list[str]]:
-        """Return the ids whose call is repeated, and those to ask the store about. The others are duplicates.
-        `marks_first`: an admitted message has its mark in the transaction, even if middleware swallowed its error."""
+        """Return the ids whose call is repeated, and those to query the store about. The others are duplicates.
+
+        - `did_overlap`: this call has waited for a concurrent one; see `one_at_a_time`.
+        - `marks_first`: an admitted message has its mark in the transaction, even if middleware swallowed its error.
+        """
         repeated: set[str] = set()
         unknown: dict[str, None] = {}
-        for message, identity in zip(messages_of(given), ids, strict=True):
+        for message, identity in zip(messages_of(message_or_batch), ids, strict=True):
             if identity is None:
                 continue
-            earlier = self._admitted.get(identity)
-            if earlier is None or not earlier.stands():
+            earlier = self._last_calls.get(identity)
+            if earlier is None or not earlier.is_in_effect():
                 unknown[identity] = None
-            elif marks_first and message is not earlier.message and not overlaps:
+            elif marks_first and message is not earlier.message and not did_overlap:
                 continue
-            elif not _has_had_effect(earlier, message, given, overlaps):
+            elif not _has_had_effect(earlier, message, message_or_batch, did_overlap):
                 repeated.add(identity)
         return repeated, list(unknown)
 
     def admit(
-        self, given: Message | MessageBatch, ids: Sequence[str | None], duplicates: Collection[int]
+        self, message_or_batch: Message | MessageBatch, ids: Sequence[str | None], duplicates: Collection[int]
     ) -> Callable[[Message], None]:
-        """Note the messages that go to the handler. Return the function that notes the success of one."""
-        unit = current_unit()
-        stands = unit.watch.point() if unit is not None and unit.watch is not None else lambda: True
-        admitted: dict[int, _Admission] = {}
-        for place, (message, identity) in enumerate(zip(messages_of(given), ids, strict=True)):
-            if identity is not None and place not in duplicates:
-                admitted[id(message)] = self._admitted[identity] = _Admission(message, stands)
+        """Record the messages that go to the handler. Return the function that records the success of one.
 
-        def note_success(message: Message) -> None:
+        `duplicates` has the indexes of the messages that are skipped.
+        """
+        unit = current_unit()
+        is_in_effect = unit.watch.point() if unit is not None and unit.watch is not None else lambda: True
+        admitted: dict[int, _HandlerCall] = {}
+        for index, (message, identity) in enumerate(zip(messages_of(message_or_batch), ids, strict=True)):
+            if identity is not None and index not in duplicates:
+                admitted[id(message)] = self._last_calls[identity] = _HandlerCall(message, is_in_effect)
+
+        def record_success(message: Message) -> None:
             if id(message) in admitted:
                 admitted[id(message)].succeeded = True
 
-        return note_success
+        return record_success
 
-    def done(self, succeeded: Succeeded) -> list[str]:
-        """Return the ids to mark. If middleware has swallowed a failure, it may mean to publish the message again."""
+    def succeeded_ids(self, succeeded: HasSucceeded) -> list[str]:
+        """Return the ids to mark: those whose last call has succeeded, also in the final verdict.
+
+        A failure that middleware has swallowed gets no mark, because the middleware may mean to publish the message
+        again.
+        """
         return [
             identity
-            for identity, last in self._admitted.items()
-            if last.succeeded and last.stands() and succeeded(last.message)
+            for identity, last_call in self._last_calls.items()
+            if last_call.succeeded and last_call.is_in_effect() and succeeded(last_call.message)
         ]
 
 
-def _has_had_effect(earlier: _Admission, message: Message, given: Message | MessageBatch, overlaps: bool) -> bool:
-    """Without a transaction, middleware may repeat a success because its own commit has failed."""
-    is_copy = isinstance(given, MessageBatch) and message is not earlier.message
-    return earlier.succeeded and (is_copy or overlaps or current_unit() is not None)
+def _has_had_effect(
+    earlier: _HandlerCall, message: Message, message_or_batch: Message | MessageBatch, did_overlap: bool
+) -> bool:
+    """Return whether an earlier call makes this one a duplicate.
+
+    Without a transaction, a plain repeat of a success is none: middleware may repeat it because its own commit has
+    failed.
+    """
+    is_copy = isinstance(message_or_batch, MessageBatch) and message is not earlier.message
+    return earlier.succeeded and (is_copy or did_overlap or current_unit() is not None)
 
 
 async def is_set_within(seconds: float, event: asyncio.Event) -> bool:

@@ -1,7 +1,8 @@
-"""The name that a message was published to, for subscriptions that read several names by a pattern or by bindings.
+"""Finds the name that a message was published to: its topic, its subject, or its exchange and routing key.
 
-Retries and requeued dead letters keep that name, and so does a detour through the dead letter exchange of the queue.
-The name is a part of stored tags, so its form must never change.
+The inbox needs it for subscriptions that read several names, by a pattern or by bindings. Retries and requeued dead
+letters keep that name, and so does a *detour* through the dead letter exchange of the queue. The name is a part of
+stored tags, so its form must never change.
 """
 
 from __future__ import annotations
@@ -18,8 +19,11 @@ stands for the only name of a subscription."""
 
 
 def name_finder(subscription: Subscription) -> Callable[[Message], Names] | None:
-    """Return the function that finds the names of a message. For ``on_dead_letter=``, a letter has its original's."""
-    reads_letters = subscription.letters_of is not None
+    """Return the function that finds the names of a message, or None if the source can have only one name.
+
+    For ``on_dead_letter=``, a dead letter has the names of its original.
+    """
+    reads_dead_letters = subscription.letters_of is not None
     subscription = subscription.letters_of or subscription
     source = subscription.source
     if not isinstance(source, Routed):
@@ -31,17 +35,17 @@ def name_finder(subscription: Subscription) -> Callable[[Message], Names] | None
         if exchange and has_routing_keys:
             return f"{exchange}\0{routing_key}"
         name = exchange or message.name  # `TestApp` also puts a topic or subject into `exchange`
-        if reads_letters:
+        if reads_dead_letters:
             name = message.headers.get(ORIGIN, name)
         if name == subscription.name and not has_rules:
             return None
         return name
 
     def names_of(message: Message) -> Names:
-        latest = name_of(message, getattr(message, "exchange", ""), getattr(message, "routing_key", ""))
+        latest_name = name_of(message, getattr(message, "exchange", ""), getattr(message, "routing_key", ""))
         if route := getattr(message, "route_before_detour", None):
-            return name_of(message, *route), latest
-        return latest, latest
+            return name_of(message, *route), latest_name
+        return latest_name, latest_name
 
     return names_of
 
@@ -58,6 +62,7 @@ def reads_several_names(subscription: Subscription) -> bool:
 
 
 def _has_several_routes(source: object) -> bool:
+    """Return whether the bindings of a RabbitMQ queue can bring messages by more than one route."""
     queue = getattr(source, "queue", lambda: source)()  # a stream has its bindings in a queue
     match getattr(queue, "bindings", list)():
         case []:

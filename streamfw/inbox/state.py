@@ -1,4 +1,4 @@
-"""What the subscribers of one inbox share while the app runs."""
+"""The state that the subscribers of one inbox share while the app runs."""
 
 from __future__ import annotations
 
@@ -14,34 +14,32 @@ from streamfw.errors import BrokerError, BrokerRefused
 
 from .locks import IdLocks
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 class InboxState:
-    """The marks of an inbox, its locks, and the health of its store.
-
-    - `owner`, `term`: the name of this process in a claim, and the seconds after which a claim expires.
-    - `replaced`: the refusal which says that a newer process has the owner's name. `ending` is then set.
-    """
+    """The marks of an inbox, its locks, and the health of its store."""
 
     retry_after = 1.0
-    """Seconds until the next try, if a message is locked or the store is away."""
+    """Seconds until the next try, if a message is locked or the store is unreachable."""
     marks: Marks
-    term: float
+    claim_seconds: float  # after which a claim expires unless it is renewed
     trouble: Trouble
 
     def __init__(self, owner: str | None, lease: float) -> None:
+        # The name of this process in a claim.
         self.owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
-        self.lease = lease
+        self.lease = lease  # the inbox's option, from which `claim_seconds` is derived
         self.locks = IdLocks()
-        self.duplicates = 0
-        self.replaced: BrokerRefused | None = None
-        self.ending = asyncio.Event()
+        self.duplicates = 0  # the number of skipped messages
+        # The refusal which says that a newer process has the owner's name.
+        self.replaced_error: BrokerRefused | None = None
+        self.stopping = asyncio.Event()  # set at a stop, and with `replaced_error`
 
-    async def watched(self, answer: Awaitable[T]) -> T:
-        """Return what the store answers, and note for `health` whether it did."""
+    async def await_store(self, request: Awaitable[ResultT]) -> ResultT:
+        """Await a request to the store, and record for `health` whether the store was reachable."""
         try:
-            result = await answer
+            result = await request
         except BrokerError as error:
             if error.transient:
                 self.trouble.failed(error)
@@ -49,12 +47,12 @@ class InboxState:
         self.trouble.worked()
         return result
 
-    async def written(self, write: Callable[[], Awaitable[object]]) -> None:
-        """Write marks of handled messages. While the store is away, try again, or they would be handled again."""
+    async def write_with_retries(self, write: Callable[[], Awaitable[object]]) -> None:
+        """Write marks of handled messages. Retry while the store is unreachable, or they would be handled again."""
         while True:
             try:
                 with untimed():
-                    await self.watched(write())
+                    await self.await_store(write())
                 return
             except BrokerError as error:
                 if not error.transient:

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from streamfw.errors import NotRunning
-from streamfw.observe.health import without_messages
+from streamfw.observe.health import redacted_subscribers
 from streamfw.vocabulary.app_argument import require_app
 
 if TYPE_CHECKING:
@@ -88,13 +88,13 @@ def lifespan(
     _require_app(app, "lifespan", "FastAPI(lifespan=lifespan(app))")
 
     @asynccontextmanager
-    async def run(web: Any) -> AsyncGenerator[Mapping[str, Any], None]:
+    async def run(web_app: Any) -> AsyncGenerator[Mapping[str, Any], None]:
         async with AsyncExitStack() as stack:
-            state = None if inner is None else await stack.enter_async_context(inner(web))
+            state = None if inner is None else await stack.enter_async_context(inner(web_app))
             if app in TESTED:
                 require_loop_of(app)
             else:
-                on_failure = _exit if exit_on_failure else _go_on
+                on_failure = _shut_down_server if exit_on_failure else _keep_serving
                 await stack.enter_async_context(app.running(on_failure=on_failure, serves_requests=True))
             yield {**(state or {}), STATE: app}
 
@@ -102,7 +102,10 @@ def lifespan(
 
 
 def _require_app(app: object, function: str, example: str) -> None:
-    """A web framework that is given the `function` itself calls it with its own application or with a request."""
+    """Raise unless `app` is an `App`.
+
+    A web framework that is given the `function` itself calls it with its own application or with a request.
+    """
     require_app(app, function, f"call it with your App, and give the result to the web application, as in {example}")
 
 
@@ -115,11 +118,11 @@ def require_loop_of(app: App) -> None:
         )
 
 
-def _go_on(error: BaseException) -> None:
-    """The app has logged the error, and its health reports it."""
+def _keep_serving(error: BaseException) -> None:
+    """Do nothing about a failed subscriber. The app has logged the error, and its health reports it."""
 
 
-def _exit(error: BaseException) -> None:
+def _shut_down_server(error: BaseException) -> None:
     if threading.current_thread() is threading.main_thread():
         logger.error("a subscriber has ended: sending SIGTERM to this process, so that its server shuts down")
         signal.raise_signal(signal.SIGTERM)
@@ -148,7 +151,7 @@ def liveness(app: App, *, details: bool = True) -> HealthEndpoint:
     route answers 200.
     """
     _require_app(app, "liveness", 'Route("/health/live", liveness(app))')
-    return HealthEndpoint(app, details, lambda told: told.is_alive)
+    return HealthEndpoint(app, details, lambda report: report.is_alive)
 
 
 def readiness(app: App, *, details: bool = True) -> HealthEndpoint:
@@ -158,42 +161,42 @@ def readiness(app: App, *, details: bool = True) -> HealthEndpoint:
     Otherwise the broker must be reachable. Failing handlers do not count.
     """
     _require_app(app, "readiness", 'Route("/health/ready", readiness(app))')
-    return HealthEndpoint(app, details, lambda told: told.takes_messages)
+    return HealthEndpoint(app, details, lambda report: report.takes_messages)
 
 
 class HealthEndpoint:
-    """See `health`. `passes` decides between 200 and 503."""
+    """The ASGI application that `health`, `liveness` and `readiness` return. `passes` decides between 200 and 503."""
 
-    def __init__(self, app: App, details: bool, passes: Callable[[AppHealth], bool] = lambda told: told.ok) -> None:
+    def __init__(self, app: App, details: bool, passes: Callable[[AppHealth], bool] = lambda report: report.ok) -> None:
         self._app = app
         self._details = details
         self._passes = passes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one GET or HEAD."""
+        """Respond to one GET or HEAD."""
         if scope["type"] != "http":
             raise RuntimeError(f"the health endpoint speaks HTTP, not {scope['type']}")
         if scope["method"] not in ("GET", "HEAD"):
-            return await _answer(send, 405, b"", [(b"allow", b"GET, HEAD")])
-        told = self._app.health()
-        ok = self._passes(told)
-        facts = msgspec.structs.asdict(told)
-        facts["ok"] = ok
-        del facts["takes_messages"]
-        del facts["states"]  # their reasons name keys and errors of messages, and this endpoint may be public
-        facts["subscribers"] = without_messages(told)
-        for part in ("subscribers", "brokers", "components"):
-            facts[part] = {name: {"ok": one.ok, "detail": one.detail} for name, one in facts[part].items()}
-        if states := told.notable_states(with_reasons=False):
-            facts["states"] = states
-        body = msgspec.json.encode(facts if self._details else {"ok": ok})
+            return await _send_response(send, 405, b"", [(b"allow", b"GET, HEAD")])
+        report = self._app.health()
+        ok = self._passes(report)
+        fields = msgspec.structs.asdict(report)
+        fields["ok"] = ok
+        del fields["takes_messages"]
+        del fields["states"]  # their reasons name keys and errors of messages, and this endpoint may be public
+        fields["subscribers"] = redacted_subscribers(report)
+        for section in ("subscribers", "brokers", "components"):
+            fields[section] = {name: {"ok": item.ok, "detail": item.detail} for name, item in fields[section].items()}
+        if states := report.notable_states(with_reasons=False):
+            fields["states"] = states
+        body = msgspec.json.encode(fields if self._details else {"ok": ok})
         headers = [(b"content-type", b"application/json"), (b"cache-control", b"no-store")]
-        await _answer(send, 200 if ok else 503, body, headers, empty=scope["method"] == "HEAD")
+        await _send_response(send, 200 if ok else 503, body, headers, omit_body=scope["method"] == "HEAD")
 
 
-async def _answer(
-    send: Send, status: int, body: bytes, headers: list[tuple[bytes, bytes]], empty: bool = False
+async def _send_response(
+    send: Send, status: int, body: bytes, headers: list[tuple[bytes, bytes]], omit_body: bool = False
 ) -> None:
     headers = [*headers, (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body", "body": b"" if empty else body})
+    await send({"type": "http.response.body", "body": b"" if omit_body else body})

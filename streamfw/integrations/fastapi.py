@@ -28,8 +28,10 @@ __all__ = ["Stream", "current_app"]
 
 
 async def current_app(connection: HTTPConnection) -> App:
-    """Return the app of this web application: of its lifespan, or the only one in a `TestApp`. Raises `NotRunning` if
-    there is none."""
+    """Return the app of this web application: that of its lifespan, or the only one in a `TestApp`.
+
+    Raises `NotRunning` if there is none.
+    """
     app = connection.scope.get("state", {}).get(STATE)
     if app is None and len(TESTED) == 1:
         (app,) = TESTED

@@ -21,18 +21,18 @@ from weakref import WeakKeyDictionary
 
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.transactions import CallerTransactions
-from streamfw.engine.publishing.sync_publisher import of_this_thread, read_here
+from streamfw.engine.publishing.sync_publisher import read_in_this_thread, with_thread_connection
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
-from streamfw.orm.current import OfHandler
-from streamfw.orm.escapes import blocking_caller
+from streamfw.orm.current import HandlerTransaction
+from streamfw.orm.escapes import expose_caller_stack
 from streamfw.util import handler_process
 from streamfw.util.lazy_text import chosen_language, in_language
 from streamfw.util.locks import SetupLock
-from streamfw.util.refusal import Refusal
-from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
+from streamfw.util.refusal import UnsupportedMethod
+from streamfw.util.waiting import await_with_loop, run_in_loop, run_in_this_thread, start_thread
 from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.router import Router
 
@@ -53,14 +53,15 @@ __all__ = ["SyncApp"]
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
-_END: Final = 5.0  # seconds beyond the app's drain_timeout
-_LOOK: Final = 0.002  # seconds between two looks at a thread that starts or ends; gevent cannot join it
-_OWN_LOCK: Final = (
+_CLOSE_GRACE_SECONDS: Final = 5.0  # how long `close` waits beyond the app's drain_timeout
+_POLL_SECONDS: Final = 0.002  # between two checks of a thread that starts or ends; gevent cannot join it
+_SQLITE_LOCK_HINT: Final = (
     "The atomic() around this call holds SQLite's write lock: publish with using=connection, or make the call in "
     "transaction.on_commit()"
 )
-_inherited: Final[list[object]] = []  # runs of the parent of a fork, whose finalizers must not touch its connections
-_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()  # several `SyncApp` may have one app
+# Runs of the parent of a fork. They are kept, because their finalizers must not touch its connections.
+_inherited_runs: Final[list[object]] = []
+_setup_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()  # several `SyncApp` may have one app
 
 
 class SyncApp:
@@ -82,18 +83,19 @@ class SyncApp:
         self.app = app
         self._subscribe = subscribe
         self._wait = wait
-        self._lock = _locks.setdefault(app, SetupLock())  # for starting and ending; the app's thread never takes it
-        self._stop: Callable[[], object] | None = None
-        self._process = 0
-        self._alive = False
+        # For starting and ending; the app's thread never takes it.
+        self._lock = _setup_locks.setdefault(app, SetupLock())
+        self._stop: Callable[[], object] | None = None  # stops the app's thread, if this object has started it
+        self._starter_pid = 0  # the process that has started the thread
+        self._is_thread_alive = False
         app._watch_orms_early()
 
     @property
     def jobs(self) -> SyncJobs:
         """The app's `Jobs`, with methods that block. Raises `NotRunning` if it has none."""
-        for one in _owners(self.app):
-            if isinstance(one, Jobs):
-                return SyncJobs(one, self)
+        for component in _method_owners(self.app):
+            if isinstance(component, Jobs):
+                return SyncJobs(component, self)
         raise NotRunning("the app keeps no records of jobs: give it components=[Jobs(..)]")
 
     def publish(
@@ -119,7 +121,7 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> list[str | PublishError]:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
-        payloads, key_of = read_here("publish_many", name, payloads, key_of)
+        payloads, key_of = read_in_this_thread("publish_many", name, payloads, key_of)
         return self.call(
             self.app.publish_many,
             name,
@@ -229,17 +231,24 @@ class SyncApp:
 
     def fire(self, schedule: str | Callable[..., Any]) -> str | None:
         """Run a schedule once, now. This call does not start the app or its subscribers. See `App.fire`."""
-        return self._without_start(self.app.fire, schedule)
+        return self._call_without_start(self.app.fire, schedule)
 
     def create_groups(self) -> list[Group]:
         """Create all groups of the app. It does not start the app. See `App.create_groups`."""
-        return self._without_start(self.app.create_groups)
+        return self._call_without_start(self.app.create_groups)
 
-    def _without_start(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if handler_process.PARENT is None and asyncio._get_running_loop() is None and self.app._current is None:
+    def _call_without_start(
+        self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like `call`, but if the app is not running, run the method in a temporary event loop and start nothing."""
+        if (
+            handler_process.CALL_PARENT is None
+            and asyncio._get_running_loop() is None
+            and self.app._current_run is None
+        ):
             with self._lock.here():  # or another thread would start the app under this call
-                if self.app._current is None:
-                    return run_here(with_loop(method(*args, **kwargs)))
+                if self.app._current_run is None:
+                    return run_in_this_thread(await_with_loop(method(*args, **kwargs)))
         return self.call(method, *args, **kwargs)
 
     def seek(self, subscriber: str | Callable[..., Any], to: Position) -> None:
@@ -258,43 +267,56 @@ class SyncApp:
         """Call an async method of the app or of one of its components, wait for it, and return its result."""
         if asyncio._get_running_loop() is not None:
             raise RuntimeError(self._advice_for_async_code(method))
-        with blocking_caller():
+        with expose_caller_stack():
             return self._call(method, *args, **kwargs)
 
     def _call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        while (copy := self._copy_for_tests()) is not None:
-            of_copy = getattr(copy, method.__name__) if getattr(method, "__self__", None) is self.app else method
+        """Run a method where it belongs, and wait for its result.
+
+        That is the first of these that applies: a test's copy of the app; the loop of the handler whose connection is
+        passed as ``using=``; this thread, for another ``using=``; the parent of a handler's child process; the app's
+        own loop.
+        """
+        while (test_copy := self._copy_for_tests()) is not None:
+            method_of_copy = (
+                getattr(test_copy, method.__name__) if getattr(method, "__self__", None) is self.app else method
+            )
             try:
-                return SyncApp(copy).call(of_copy, *args, **kwargs)
+                return SyncApp(test_copy).call(method_of_copy, *args, **kwargs)
             except (BrokerClosed, NotRunning):
-                if self._copy_for_tests() is copy:  # otherwise a test app has begun or ended during this call
+                if self._copy_for_tests() is test_copy:  # otherwise a test app has started or stopped during this call
                     raise
-        if isinstance(using := kwargs.get("using"), OfHandler):
+        if isinstance(using := kwargs.get("using"), HandlerTransaction):
             connection = using.for_app(self.app.build().brokers, self.app.connection, kwargs.get("broker"))
             if connection is not None:  # the handler belongs to another app
                 kwargs["using"] = connection
-                if not SLOT.get().in_thread:  # the connection of an `async def` handler
-                    return run_in(SLOT.get().task.get_loop(), method(*args, **kwargs))
-        if not isinstance(using := of_this_thread(cast("PublishOptions", kwargs)).get("using"), OfHandler | None):
-            needs_loop = self._needs_loop(method, using)  # but no running app
-            return run_here(method(*args, **kwargs), needs_loop)
-        if handler_process.PARENT is not None and self._is_of_parent():
-            owners = [id(owner) for owner in _owners(self.app)]
+                if not CURRENT_WORKER.get().in_thread:  # the connection of an `async def` handler
+                    return run_in_loop(CURRENT_WORKER.get().task.get_loop(), method(*args, **kwargs))
+        if not isinstance(
+            using := with_thread_connection(cast("PublishOptions", kwargs)).get("using"), HandlerTransaction | None
+        ):
+            needs_loop = self._needs_loop(method, using)  # an event loop may be needed, but no running app
+            return run_in_this_thread(method(*args, **kwargs), needs_loop)
+        if handler_process.CALL_PARENT is not None and self._is_copy_of_parents_app():
+            owners = [id(owner) for owner in _method_owners(self.app)]
             if (owner := id(getattr(method, "__self__", None))) not in owners:
                 raise TypeError(f"a child process can call methods of the app and its components, not {method!r}")
             call = owners.index(owner), method.__name__, args, kwargs, chosen_language()
-            return cast(T, handler_process.PARENT(_call_in_parent, *call))
+            return cast(T, handler_process.CALL_PARENT(_call_in_parent, *call))
         try:
-            return run_in(self._loop(), method(*args, **kwargs))
+            return run_in_loop(self._ensure_running(), method(*args, **kwargs))
         except (CancelledError, asyncio.CancelledError):
             raise NotRunning("the app has ended during this call, which may or may not have taken effect") from None
         except (BrokerError, PublishError) as error:
-            if any(locking_connection(one) is not None for one in self.app.build().brokers.values()):
-                error.add_note(_OWN_LOCK)
+            if any(locking_connection(broker) is not None for broker in self.app.build().brokers.values()):
+                error.add_note(_SQLITE_LOCK_HINT)
             raise
 
     def _advice_for_async_code(self, method: object) -> str:
-        """Say how async code calls `method`. Awaiting it works only if the app runs in the caller's event loop."""
+        """Return advice on how async code calls `method`.
+
+        Awaiting it works only if the app runs in the caller's event loop.
+        """
         method = method.func if isinstance(method, partial) else method
         name = getattr(method, "__name__", "method")
         owner = getattr(method, "__self__", None)
@@ -308,10 +330,10 @@ class SyncApp:
             awaited = name
             in_thread = f"sync_app.call, {name}"
         problem = f"{name}() of a SyncApp would block the event loop that it is called in"
-        if self.app._current is not None and self.app.build().offload.loop is asyncio._get_running_loop():
+        if self.app._current_run is not None and self.app.build().offload.loop is asyncio._get_running_loop():
             return f"{problem}. The app runs in this loop, so write `await {awaited}(..)`"
         advice = f"{problem}: write `await asyncio.to_thread({in_thread}, ..)`"
-        if self.app._current is not None or handler_process.IN_CHILD:  # the app runs in another thread or process
+        if self.app._current_run is not None or handler_process.IN_CHILD:  # the app runs in another thread or process
             return advice
         return (
             f"{advice}. A program that is async throughout needs no SyncApp: it writes `await {awaited}(..)` inside "
@@ -319,6 +341,7 @@ class SyncApp:
         )
 
     def _copy_for_tests(self) -> App | None:
+        """Return the copy of the app that takes its calls under tests, or None outside of a sandbox."""
         sandbox = current_sandbox()
         return None if sandbox is None else sandbox.copy_for(self.app, self._subscribe is False)
 
@@ -330,57 +353,66 @@ class SyncApp:
         has_middleware = any(path.transmitter.has_middleware for path in built.publish_paths.values())
         if has_middleware or not hasattr(using, "vendor"):
             return True
-        return any(isinstance(one, CallerTransactions) and one.needs_loop for one in built.brokers.values())
+        return any(isinstance(broker, CallerTransactions) and broker.needs_loop for broker in built.brokers.values())
 
     def close(self) -> None:
-        """Drain the app and end its thread, if this object has started it. The end of the process does this too. The
-        next publish starts it again."""
+        """Drain the app and stop its thread, if this object has started it.
+
+        The end of the process does this too. The next publish starts the app again.
+        """
         with self._lock.here():
             stop = self._stop
             self._stop = None
-            if stop is not None and self._alive and self._process == os.getpid():
+            if stop is not None and self._is_thread_alive and self._starter_pid == os.getpid():
                 stop()
-                deadline = time.monotonic() + self.app.settings.drain_timeout + _END
-                while self._alive and time.monotonic() < deadline:
-                    time.sleep(_LOOK)
+                deadline = time.monotonic() + self.app.settings.drain_timeout + _CLOSE_GRACE_SECONDS
+                while self._is_thread_alive and time.monotonic() < deadline:
+                    time.sleep(_POLL_SECONDS)
 
-    def _is_of_parent(self) -> bool:
+    def _is_copy_of_parents_app(self) -> bool:
         """Return whether the app is this child's copy of the one that runs its handlers."""
-        given = vars(self.app)["_handlers"]  # not built here, because the command line may have given it brokers
-        declared = [d for one in given if isinstance(one, Router) for d in one.declarations()]
-        routed = [one.handler for d in declared for one in d.per_handler()]
-        return any(handler in handler_process.HANDLERS for handler in (*given, *routed))
+        handlers = vars(self.app)["_handlers"]  # not built here, because the command line may have given it brokers
+        declared = [
+            declaration for router in handlers if isinstance(router, Router) for declaration in router.declarations()
+        ]
+        routed = [of_handler.handler for declaration in declared for of_handler in declaration.per_handler()]
+        return any(handler in handler_process.HANDLERS for handler in (*handlers, *routed))
 
-    def _loop(self) -> asyncio.AbstractEventLoop:
+    def _ensure_running(self) -> asyncio.AbstractEventLoop:
         """Return the loop in which the app runs. Start the app if there is none."""
-        if SLOT.get(None) is not None and (offload := self.app.build().offload).loop and offload.pid == os.getpid():
+        if (
+            CURRENT_WORKER.get(None) is not None
+            and (offload := self.app.build().offload).loop
+            and offload.pid == os.getpid()
+        ):
             return offload.loop  # without the lock, because `close` may be waiting for this handler
         with self._lock.here():
-            if self.app._current is not None and self.app._process != os.getpid():
-                self._forget_parent(self.app._process)
-            elif (loop := self._loop_of_run()) is not None:
+            if self.app._current_run is not None and self.app._run_pid != os.getpid():
+                self._reset_after_fork(self.app._run_pid)
+            elif (loop := self._running_loop()) is not None:
                 return loop
             elif handler_process.IN_CHILD:
                 self._rebuild(subscribes=False)
-            return self._start()
+            return self._start_thread()
 
-    def _loop_of_run(self) -> asyncio.AbstractEventLoop | None:
-        """Return the app's loop if it runs. Wait while another thread starts or ends it, as an ASGI server does."""
+    def _running_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return the app's loop if it runs. Wait while another thread starts or stops it, as an ASGI server does."""
         deadline = time.monotonic() + self._wait
-        while (loop := self.app.build().offload.loop) is None and self.app._current is not None:
+        while (loop := self.app.build().offload.loop) is None and self.app._current_run is not None:
             if time.monotonic() > deadline:
                 raise NotRunning(f"another thread is still starting or ending the app, after wait={self._wait:g} s")
-            time.sleep(_LOOK)
+            time.sleep(_POLL_SECONDS)
         return loop
 
-    def _forget_parent(self, parent: int) -> None:
+    def _reset_after_fork(self, parent_pid: int) -> None:
+        """Drop the run that this process has inherited through a fork, so that the app can start again here."""
         if any(broker.address().startswith("sqlite:") for broker in self.app.build().brokers.values()):
             raise NotRunning(  # https://sqlite.org/howtocorrupt.html#fork
                 "this process was forked from one that had already published, and a connection to SQLite must not "
                 "pass through a fork: call close() of the SyncApp before it, or publish only after it"
             )
-        _inherited.append(dict(vars(self.app)))
-        self._rebuild(subscribes=self._process == parent)
+        _inherited_runs.append(dict(vars(self.app)))
+        self._rebuild(subscribes=self._starter_pid == parent_pid)
 
     def _rebuild(self, subscribes: bool) -> None:
         """Have the app built again. A process that a handler runs in, or has forked, must not take messages."""
@@ -388,58 +420,67 @@ class SyncApp:
             self.app.settings.only = []
         self.app._rebuild()
 
-    def _subscribes(self) -> bool:
+    def _should_subscribe(self) -> bool:
+        """Return whether the thread also runs the subscribers; see `subscribe` in the class's docstring."""
         if self._subscribe is not None:
             return self._subscribe
         urls = {name: table.get("url") for name, table in self.app.settings.brokers.items()} | self.app._brokers
         return not (self.app._handlers and any(map(is_django, urls.values())))
 
-    def _start(self) -> asyncio.AbstractEventLoop:
-        began: list[asyncio.AbstractEventLoop | BaseException] = []
+    def _start_thread(self) -> asyncio.AbstractEventLoop:
+        """Start the app in a new thread, and return its event loop once it runs.
+
+        An error of the start is raised here.
+        """
+        start_result: list[asyncio.AbstractEventLoop | BaseException] = []
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
             stop = asyncio.Event()
             if self.app.settings.wait is None:
                 self.app.settings.wait = self._wait
-            # A failure is logged, and publishing works on.
-            async with self.app.running(subscribe=self._subscribes(), on_failure=lambda error: None):
+            # A failure is logged, and publishing goes on working.
+            async with self.app.running(subscribe=self._should_subscribe(), on_failure=lambda error: None):
                 self._stop = partial(loop.call_soon_threadsafe, stop.set)
-                began.append(loop)
+                start_result.append(loop)
                 await stop.wait()
 
         def main() -> None:
             try:
                 asyncio.run(run())
             except BaseException as error:
-                began.append(error)
+                start_result.append(error)
             finally:
-                self._alive = False
+                self._is_thread_alive = False
 
-        self._process = os.getpid()
-        self._alive = True
+        self._starter_pid = os.getpid()
+        self._is_thread_alive = True
         start_thread(main)
-        while not began:
-            time.sleep(_LOOK)
-        if isinstance(began[0], BaseException):
-            raise began[0]
+        while not start_result:
+            time.sleep(_POLL_SECONDS)
+        if isinstance(start_result[0], BaseException):
+            raise start_result[0]
         atexit.register(self.close)
-        return began[0]
+        return start_result[0]
 
     if not TYPE_CHECKING:  # as in `App`, there are no methods for the exit
-        __enter__ = Refusal(
+        __enter__ = UnsupportedMethod(
             "a SyncApp needs no `with`: its first call starts the app, and close() or the end of the process ends it. "
             "Async code writes `async with app.running():` instead, with subscribe=False if it only publishes"
         )
         __aenter__ = __enter__
 
 
-def _owners(app: App) -> list[object]:
+def _method_owners(app: App) -> list[object]:
+    """Return the app and its components. A child process names one to its parent by its index in this list."""
     return [app, *vars(app)["_components"]]
 
 
 async def _call_in_parent(
     app: App, owner: int, name: str, args: Sequence[object], kwargs: dict[str, object], language: str | None
 ) -> object:
-    work = getattr(_owners(app)[owner], name)(*args, **kwargs)
+    """Run a child process's call in the parent: the method `name` of the object at index `owner`
+    of `_method_owners`.
+    """
+    work = getattr(_method_owners(app)[owner], name)(*args, **kwargs)
     return await (work if language is None else in_language(language, work))

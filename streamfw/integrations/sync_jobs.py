@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, ove
 from uuid import UUID
 
 from streamfw.app import App
-from streamfw.engine.publishing.sync_publisher import read_here
+from streamfw.engine.publishing.sync_publisher import read_in_this_thread
 from streamfw.jobs import Job, Jobs
 from streamfw.unit_of_work import current_unit
 from streamfw.util import handler_process
@@ -39,8 +39,12 @@ class SyncJobs:
         self._app = app
 
     def _call(self, method: Callable[..., Coroutine[Any, Any, T]], id: str | int | UUID, using: object) -> T:
+        """Call a method of `Jobs`.
+
+        If this thread's ``atomic()`` has locked the store's SQLite file, use its connection.
+        """
         app = self._app.app
-        if using is None and handler_process.PARENT is None and current_unit() is None and sqlite_transactions():
+        if using is None and handler_process.CALL_PARENT is None and current_unit() is None and sqlite_transactions():
             using = locking_connection(app.build().brokers[self._jobs.store])
         return self._app.call(method, id, using=using)
 
@@ -74,7 +78,7 @@ class SyncJobs:
         **options: Unpack[PublishOptions],
     ) -> str:
         """See `Jobs.publish_all`."""
-        payloads, key_of = read_here("publish_all", name, payloads, key_of)
+        payloads, key_of = read_in_this_thread("publish_all", name, payloads, key_of)
         publish: Callable[..., Coroutine[Any, Any, str]] = self._jobs.publish_all
         return self._app.call(
             publish,

@@ -1,5 +1,8 @@
-"""Cancels and retries a selection of jobs, for any user interface. Each function returns the keys of the jobs that it
-has left as they were, each with the reason."""
+"""Cancels and retries a selection of jobs, for the dashboard and Django's admin.
+
+Each action returns the keys of the jobs that it has left as they were, each with the reason. A job's key is its id in
+the store.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ from streamfw.observe.messages import group_of, is_dead_letter, text_of
 from streamfw.util.task_names import is_task_queue
 
 from .job import Job
-from .keys import key_of, run_key
+from .keys import key_of, report_key
 from .kinds import JobRecord, Report
 from .ledger import Ledger, job_of
-from .letters import look_up
-from .recorder import ROUND
-from .requeues import reopening
+from .letters import find_dead_letters
+from .recorder import ROUND_HEADER
+from .requeues import with_job_reopening
 
-MOST_LETTERS: Final = 50_000  # that are searched on a broker without a lookup by id
-_NO_LETTER: Final = "its dead letter is not there; it may have been requeued or purged"
+MAX_SEARCHED_LETTERS: Final = 50_000  # dead letters that are searched on a broker without a lookup by id
+_NO_DEAD_LETTER: Final = "its dead letter is not there; it may have been requeued or purged"
 
 
 def can_cancel(job: Job) -> bool:
@@ -41,7 +44,7 @@ def can_retry(job: Job, is_letter: bool) -> bool:
 async def read_jobs(store: Connection, keys: Sequence[str]) -> list[tuple[JobRecord, Job]]:
     """Return those of these jobs that exist, in their order. `keys`: the ids that `list_jobs` has returned."""
     distinct = [key for key in dict.fromkeys(keys) if key.isascii() and key.isprintable()]
-    rows = await Ledger.of(store).records.read([*distinct, *map(run_key, distinct)]) if distinct else ()
+    rows = await Ledger.of(store).records.read([*distinct, *map(report_key, distinct)]) if distinct else ()
     records = JobRecord.among(rows)
     reports = Report.among(rows)
     return [(records[key], job_of(key, records[key], reports.get(key))) for key in distinct if key in records]
@@ -61,50 +64,59 @@ async def cancel_jobs(store: Connection, keys: Sequence[str]) -> dict[str, str]:
     return {key: reason for key, reason in zip(keys, reasons, strict=True) if reason}
 
 
-def is_letter_of(letter: Message, record: JobRecord) -> bool:
+def is_dead_letter_of(message: Message, record: JobRecord) -> bool:
     """Return whether this is the dead letter of a job, and not that of another group with the same message."""
-    if not is_dead_letter(letter) or key_of(letter.message_id) != record.key:
+    if not is_dead_letter(message) or key_of(message.message_id) != record.key:
         return False
-    return text_of(letter, ROUND) == record.next_round or group_of(letter) == record.owner
+    return text_of(message, ROUND_HEADER) == record.next_round or group_of(message) == record.owner
 
 
 async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequence[JobRecord]) -> dict[str, str]:
     """Requeue the dead letters of jobs. `letters` may be on another broker than the records. Raises `BrokerError`."""
-    jobs = {one.key: one for one in records}
-    found = defaultdict[str, list[Message]](list)
-    # A requeue takes every letter with an id, so a search must also reach a later letter of another group.
-    read, is_cut = await look_up(letters, jobs, enough=lambda some: False, most=MOST_LETTERS)
-    for letter in read:
-        found[key_of(letter.message_id)].append(letter)
-    left: dict[str, str] = {}
+    jobs = {record.key: record for record in records}
+    letters_by_key = defaultdict[str, list[Message]](list)
+    # A requeue takes every dead letter with an id, so a search must also reach a later one of another group.
+    candidates, is_cut = await find_dead_letters(
+        letters, jobs, is_enough=lambda letters_read: False, max_count=MAX_SEARCHED_LETTERS
+    )
+    for letter in candidates:
+        letters_by_key[key_of(letter.message_id)].append(letter)
+    unchanged: dict[str, str] = {}
     for key, record in jobs.items():
-        own = [one for one in found[key] if is_letter_of(one, record)]
-        if not own and is_cut:
-            left[key] = f"its dead letter is not among the oldest {MOST_LETTERS:,}: use `streamfw dlq requeue --id`"
-        elif not own:
-            left[key] = _NO_LETTER
-        elif len(own) < len(found[key]):  # brokers requeue by id
-            left[key] = "a letter of another group has the same id: use `streamfw dlq requeue --group`"
-    chosen = [key for key in jobs if key not in left]
+        own_letters = [dead_letter for dead_letter in letters_by_key[key] if is_dead_letter_of(dead_letter, record)]
+        if not own_letters and is_cut:
+            unchanged[key] = (
+                f"its dead letter is not among the oldest {MAX_SEARCHED_LETTERS:,}: use `streamfw dlq requeue --id`"
+            )
+        elif not own_letters:
+            unchanged[key] = _NO_DEAD_LETTER
+        elif len(own_letters) < len(letters_by_key[key]):  # brokers requeue by id
+            unchanged[key] = "a letter of another group has the same id: use `streamfw dlq requeue --group`"
+    chosen = [key for key in jobs if key not in unchanged]
     if not chosen:
-        return left
+        return unchanged
     try:
-        done = await reopening(letters, store).requeue([found[key][0].message_id for key in chosen])
+        requeued = await with_job_reopening(letters, store).requeue(
+            [letters_by_key[key][0].message_id for key in chosen]
+        )
         refusal = "the others were gone"
     except NotPutBack as error:
-        done = error.done
+        requeued = error.done
         refusal = str(error)
-    if done < len(chosen):  # the broker does not tell which
-        left |= dict.fromkeys(chosen, f"the broker has requeued only {done} of {len(chosen)} letters: {refusal}")
-    return left
+    if requeued < len(chosen):  # the broker does not report which
+        unchanged |= dict.fromkeys(
+            chosen, f"the broker has requeued only {requeued} of {len(chosen)} letters: {refusal}"
+        )
+    return unchanged
 
 
 async def retry_jobs_now(connection: Connection, subscription: Subscription, keys: Sequence[str]) -> dict[str, str]:
-    """End the pauses of jobs that wait for a retry. `connection`: that of their queue. Raises `BrokerError`."""
-    left: dict[str, str] = {}
-    # Each call searches the queue, and only counts. The pause of a task can always be ended, unless it is over.
+    """Cut short the delays of jobs that wait for a retry. `connection`: that of their queue. Raises `BrokerError`."""
+    unchanged: dict[str, str] = {}
+    # Each call searches the queue, and returns only a count. The delay of a task can always be cut short, unless it is
+    # over.
     batches = [keys] if is_task_queue(subscription.name) else [[key] for key in keys]
     for batch in batches:
         if not isinstance(connection, Retrying) or not await connection.retry_now(subscription, batch):
-            left |= dict.fromkeys(batch, "its retry has begun, or it waits where the broker cannot end its pause")
-    return left
+            unchanged |= dict.fromkeys(batch, "its retry has begun, or it waits where the broker cannot end its pause")
+    return unchanged

@@ -1,4 +1,4 @@
-"""`Jobs`, the component that a program declares and asks."""
+"""`Jobs`, the component that a program declares to keep records of its jobs, and through which it queries them."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, ClassVar, TypeVar, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.brokerkit.store.callers import transaction_optional
-from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
+from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
-from streamfw.orm.escapes import note_effect, note_using
-from streamfw.util.conversions import id_text, member_value, name_text
+from streamfw.orm.escapes import check_effect, check_using
+from streamfw.util.conversions import enum_value, id_text, name_text
 from streamfw.vocabulary.declaration import declarations
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .history import Details
 from .job import Job
-from .keeper import Keeper
+from .keeper import JobMonitor
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -36,7 +36,7 @@ R = TypeVar("R")
 
 class Jobs(Component):
     """Keeps a record of each message at `names`. Pass it in ``components=`` to every app that publishes these jobs,
-    handles them or asks about them.
+    handles them or queries them.
 
     - `keep`: how long a record stays after its job has ended, or after the final message of its set has.
     - `store`: the name of the broker that keeps the records, which must be a database or memory. By default, that is
@@ -76,49 +76,54 @@ class Jobs(Component):
     ) -> None:
         self.names = tuple(map(name_text, names))
         self.keep = keep
-        self.store = member_value(store)
-        self._given_store = self.store
-        self.group = member_value(group)
-        self._keepers = WeakValueDictionary[int, Keeper]()
+        self.store = enum_value(store)
+        self._store_option = self.store
+        self.group = enum_value(group)
+        # For each build of an app, the object that does the work.
+        self._keepers = WeakValueDictionary[int, JobMonitor]()
 
     def use_store(self, store: str | None) -> None:
-        """Note the store of the app. Called at build."""
-        self.store = store_named(self._given_store, store)
+        """Record the store of the app. Called at build."""
+        self.store = resolve_store_name(self._store_option, store)
 
-    def attach(self, keeper: Keeper) -> None:
-        """Note the keeper of a new build. Several apps may share this object."""
+    def attach(self, keeper: JobMonitor) -> None:
+        """Register the `JobMonitor` that a new build has made for this object. Several apps may share this object."""
         self._keepers[id(keeper)] = keeper
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
-        given: tuple[object, ...] = self.names
-        if marked := [d for one in given for d in declarations(one)]:
-            handler = marked[0].handler_name
-            name = marked[0].name
+        names: tuple[object, ...] = self.names
+        if declared := [declaration for argument in names for declaration in declarations(argument)]:
+            handler = declared[0].handler_name
+            name = declared[0].name
             yield f"{handler} is a handler: give the name that its messages are published to, Jobs({name!r})"
-        elif not all(isinstance(one, str) and one and one.isprintable() for one in given):
-            yield f"{given!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
+        elif not all(isinstance(argument, str) and argument and argument.isprintable() for argument in names):
+            yield f"{names!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
         keep: object = self.keep
         if not isinstance(keep, timedelta) or not timedelta(0) < keep <= timedelta(days=36500):
             yield f"keep={keep!r}: a timedelta above 0 and up to 100 years is needed, as in keep=timedelta(days=1)"
         store: object = self.store
-        if not isinstance(store, str) or any(sign in store for sign in ":/@"):
+        if not isinstance(store, str) or any(character in store for character in ":/@"):
             yield "store= is the name of one of the app's brokers"
         elif store not in use.brokers:
-            yield f"{no_broker(store)} that could store the records{near(store, use.brokers)}"
+            yield f"{describe_unknown_broker(store)} that could store the records{near(store, use.brokers)}"
         elif not use.brokers[store].offers(JobStore):
-            yield f"broker {store!r} cannot store the records{SET_STORE}"
+            yield f"broker {store!r} cannot store the records{SET_STORE_HINT}"
 
-    def _keeper(self, alone: bool = False) -> Keeper:
-        """Return the keeper in this event loop. `alone`: the caller's transaction needs no running app."""
-        # With using=, gevent has none.
+    def _keeper(self, allow_stopped: bool = False) -> JobMonitor:
+        """Return the `JobMonitor` of the app that runs in this event loop, or raise `NotRunning`.
+
+        With `allow_stopped`, that of any build will do, because a call on the caller's transaction needs no running
+        app.
+        """
+        # Under gevent, a call with using= has no event loop.
         loop = asyncio._get_running_loop()
         keepers = list(self._keepers.values())
         running = [keeper for keeper in keepers if keeper.loop is not None]
         for keeper in reversed(running):
             if keeper.loop is loop:
                 return keeper
-        if alone and keepers:
+        if allow_stopped and keepers:
             return (running or keepers)[-1]
         raise NotRunning(
             f"no app with these Jobs runs in this event loop: give it components=[jobs], and ask {WHILE_RUNNING}. "
@@ -134,7 +139,7 @@ class Jobs(Component):
         if using is None:
             return await self._keeper().ledger.get(id_text(id))
         with transaction_optional(using):
-            return await self._keeper(alone=True).ledger_of(using).get(id_text(id))
+            return await self._keeper(allow_stopped=True).ledger_of(using).get(id_text(id))
 
     async def details(self, id: str | int | UUID, *, using: object = None) -> Details | None:
         """For integrations: like `get`, with the input, the result and the attempts of a job. It needs `detailed`."""
@@ -143,7 +148,7 @@ class Jobs(Component):
         if using is None:
             return await self._keeper().ledger.details(id_text(id))
         with transaction_optional(using):
-            return await self._keeper(alone=True).ledger_of(using).details(id_text(id))
+            return await self._keeper(allow_stopped=True).ledger_of(using).details(id_text(id))
 
     @overload
     async def result(self, id: str | int | UUID, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
@@ -165,17 +170,17 @@ class Jobs(Component):
     async def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:
         """Cancel a job, or a set with all its members. Return False if it had already ended.
 
-        A waiting job does not begin after this call. A running handler is cancelled as by ``timeout=``, and is not
+        A waiting job does not start after this call. A running handler is cancelled as by ``timeout=``, and is not
         retried. It has ten seconds to clean up. After the members of a set have ended, its final message is cancelled.
 
         `using`: your transaction, as in `App.publish`. The cancellation then takes effect when that transaction
         commits, and a rollback undoes it.
         """
         if using is None:
-            note_effect("a call of jobs.cancel")
+            check_effect("a call of jobs.cancel")
             return await self._keeper().cancel(id_text(id))
-        note_using("a call of jobs.cancel", using)
-        return await self._keeper(alone=True).ledger_of(using, writes=True).cancel(id_text(id))
+        check_using("a call of jobs.cancel", using)
+        return await self._keeper(allow_stopped=True).ledger_of(using, writes=True).cancel(id_text(id))
 
     async def publish_all(
         self,
@@ -199,8 +204,8 @@ class Jobs(Component):
         `Unsupported` if the members' broker does not keep the records and the app has no store. After an error in a
         transaction of your own, roll that transaction back.
         """
-        name = member_value(name)
-        then = member_value(then)
+        name = enum_value(name)
+        then = enum_value(then)
         if name not in self.names:
             raise ValueError(f"publish_all({name!r}): members need records: add the name to Jobs(..)")
         unique_key = id_text(unique_key)
@@ -210,5 +215,5 @@ class Jobs(Component):
         if options.get("message_id"):
             raise ValueError("publish_all: members get their ids from the set: pass unique_key= instead of message_id=")
         check_payloads("publish_all", name, payloads)
-        sets = self._keeper(alone=options.get("using") is not None).sets
+        sets = self._keeper(allow_stopped=options.get("using") is not None).sets
         return await sets.publish(name, payloads, then, value, unique_key, key_of, broker, options)

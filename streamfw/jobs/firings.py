@@ -1,4 +1,4 @@
-"""Makes the record of a firing by `App.fire`. The app need not run."""
+"""Adds the job record for a manual firing of a schedule by `App.fire`. The app need not run."""
 
 from __future__ import annotations
 
@@ -10,19 +10,29 @@ from streamfw.broker import Connection
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import BrokerError
 
-from .keeper import Keeper
+from .keeper import JobMonitor
 from .keys import key_of
 from .kinds import JobRecord
 
 logger = logging.getLogger("streamfw")
 
 
-def keeper_of_firings(components: Iterable[object], name: str) -> Keeper | None:
-    """Return the keeper of a built app, if a firing by hand of the schedule with this queue is a job."""
-    return next((one for one in components if isinstance(one, Keeper) and name not in one.sets.unrecorded), None)
+def keeper_of_firings(components: Iterable[object], name: str) -> JobMonitor | None:
+    """Return the `JobMonitor` among a built app's components, or None if manual firings of this schedule are no jobs.
+
+    `name` is the schedule's queue.
+    """
+    return next(
+        (
+            component
+            for component in components
+            if isinstance(component, JobMonitor) and name not in component.sets.unrecorded_names
+        ),
+        None,
+    )
 
 
-async def record_firing(keeper: Keeper, store: AbstractAsyncContextManager[Connection], name: str, id: str) -> None:
+async def record_firing(keeper: JobMonitor, store: AbstractAsyncContextManager[Connection], name: str, id: str) -> None:
     """Add the record of a published firing. A failure is only logged, because the caller must not fire again."""
     record = JobRecord(key_of(id), name, "waiting", keep=keeper.sender.keep_open)
     try:

@@ -1,11 +1,11 @@
 """The input and the attempts of a job, which a subclass of `Jobs` with ``detailed = True`` keeps.
 
-Theory of operation
-    An attempt enters the column `history` with the write that stores its outcome, so it costs no statement. Until then
-    it is in the report of its handler, if that runs long enough to have one.
+An attempt (`Run`) enters the column `history` of the job's record with the write that stores its outcome, so it costs
+no statement. Until then it is in the *report*, the row that a handler writes if it runs long enough. A *round* is a
+series of attempts; a requeue of the job's dead letter starts the next one.
 
-    A killed process stores no outcome. Its report names the attempt. Without a report, only `Message.attempt` tells of
-    it, and the attempt has no worker. That also counts the messages that such a process had only fetched.
+A killed process stores no outcome. Its report names the attempt. Without a report, only `Message.attempt` shows it, and
+the attempt has no worker. That also counts the messages that such a process had only fetched.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from msgspec.structs import replace
 
 from streamfw.contracts.store.jobs import OPEN, Record
 from streamfw.errors import StreamError
-from streamfw.errors.in_full import class_path, full_traceback, shortened
+from streamfw.errors.in_full import class_path, cut_middle, full_traceback
 
 from .job import Job, JobFailed
 from .kinds import JobRecord, Report
 
-NO_RUNS: Final = b"[]"  # the first history of a record, which also tells that its input is stored
-MOST_RUNS: Final = 1000
-MOST_BYTES: Final = 512 * 1024  # of the column
-_BRIEF: Final = 200  # bytes of a traceback that has made room for later ones
+NO_RUNS: Final = b"[]"  # the first history of a record, which also shows that its input is stored
+MAX_RUNS: Final = 1000
+MAX_HISTORY_BYTES: Final = 512 * 1024
+_SHORT_TRACEBACK_BYTES: Final = 200  # to which old tracebacks are cut if the history is too large
 
 
 class WorkerLost(StreamError):
@@ -42,7 +42,7 @@ class Wrapped(Exception):
 
 
 class Run(msgspec.Struct, omit_defaults=True):
-    """One attempt. Without an error, it runs, has succeeded, or was given back by a process that stopped.
+    """One attempt. Without an error, it runs, has succeeded, or was released by a process that stopped.
 
     - `worker`: ``host:pid``, or empty if unknown. `started`: seconds since 1970.
     - `error_class`: ``module.Name``.
@@ -78,46 +78,48 @@ class Details(msgspec.Struct):
         """The errors of the attempts. If the job has failed for another reason, a `JobFailed` follows them."""
         job = self.job
         runs = self.history
-        found = [Failure(run.error_class, run.traceback or "") for run in runs if run.error_class is not None]
+        failures = [Failure(run.error_class, run.traceback or "") for run in runs if run.error_class is not None]
         if job.state in OPEN or job.state == "done":
-            return found
-        by_handler = bool(runs) and runs[-1].error_class is not None and runs[-1].attempt == job.attempt
-        if job.state in ("cancelled", "expired") or not by_handler:
-            found.append(Failure(class_path(JobFailed), full_traceback(JobFailed(job))))
-        return found
+            return failures
+        failed_in_handler = bool(runs) and runs[-1].error_class is not None and runs[-1].attempt == job.attempt
+        if job.state in ("cancelled", "expired") or not failed_in_handler:
+            failures.append(Failure(class_path(JobFailed), full_traceback(JobFailed(job))))
+        return failures
 
 
-CURRENT: Final[ContextVar[Callable[[], Details] | None]] = ContextVar("streamfw_details", default=None)
-_RUNS: Final = msgspec.json.Decoder(list[Run])
+CURRENT_DETAILS: Final[ContextVar[Callable[[], Details] | None]] = ContextVar("streamfw_details", default=None)
+_HISTORY_DECODER: Final = msgspec.json.Decoder(list[Run])
 
 
 def current_details() -> Details | None:
-    """Return the job of the calling handler, with this attempt last. It needs no query. None if the job has no
-    details, and in a child process."""
-    details = CURRENT.get()
+    """Return the job of the calling handler, with this attempt last. It needs no query.
+
+    Return None if the job has no details, and in a child process.
+    """
+    details = CURRENT_DETAILS.get()
     return None if details is None else details()
 
 
-def begun(record: JobRecord) -> Run:
-    """Return the attempt that begins in this process with this record."""
-    return Run(_worker(os.getpid()), record.started or 0.0, round=record.round, attempt=record.attempt)
+def new_run(record: JobRecord) -> Run:
+    """Return the attempt that starts in this process with this record."""
+    return Run(_worker_name(os.getpid()), record.started or 0.0, round=record.round, attempt=record.attempt)
 
 
 @cache
-def _worker(pid: int) -> str:
+def _worker_name(pid: int) -> str:
     return f"{socket.gethostname()[:50]}:{pid}"
 
 
-def failed(run: Run, error: BaseException) -> Run:
+def with_error(run: Run, error: BaseException) -> Run:
     """Return an attempt with its error."""
     if isinstance(error, Wrapped) and error.__cause__ is not None:
         error = error.__cause__
     return replace(run, error_class=class_path(type(error)), traceback=full_traceback(error))
 
 
-def _lost(run: Run) -> Run:
+def _as_lost(run: Run) -> Run:
     text = "the process that had this job was killed, or has lost its broker"
-    return failed(run, WorkerLost(text if run.worker else f"{text}, perhaps before the handler began"))
+    return with_error(run, WorkerLost(text if run.worker else f"{text}, perhaps before the handler began"))
 
 
 def was_lost(run: Run) -> bool:
@@ -125,48 +127,57 @@ def was_lost(run: Run) -> bool:
     return run.error_class == class_path(WorkerLost)
 
 
-def _with_gap(runs: list[Run], round: int, last: int, at: float) -> list[Run]:
-    """Return `runs`, and the attempts of a round up to `last` that have left no trace."""
-    known = runs[-1].attempt - (not runs[-1].counted) if runs and runs[-1].round == round else 0
-    if last <= known:
+def _with_missing_runs(runs: list[Run], round: int, last_attempt: int, started_at: float) -> list[Run]:
+    """Return `runs`, followed by a lost attempt for each one of the round up to `last_attempt` that has left
+    no trace.
+    """
+    last_known = runs[-1].attempt - (not runs[-1].counted) if runs and runs[-1].round == round else 0
+    if last_attempt <= last_known:
         return runs
-    missing = range(max(known, last - MOST_RUNS) + 1, last + 1)
-    return [*runs, *(_lost(Run("", at, round=round, attempt=number)) for number in missing)]
+    missing = range(max(last_known, last_attempt - MAX_RUNS) + 1, last_attempt + 1)
+    return [*runs, *(_as_lost(Run("", started_at, round=round, attempt=number)) for number in missing)]
 
 
-def runs_of(record: Record | None, report: Report | None, *, runs_on: bool, before: Run | None = None) -> list[Run]:
+def runs_of(record: Record | None, report: Report | None, *, is_alive: bool, starting: Run | None = None) -> list[Run]:
     """Return the attempts of a job.
 
-    - `report`: that of its handler. `runs_on`: that handler is alive.
-    - `before`: the attempt that begins now. It is not among those returned.
+    - `report`: that of its handler. `is_alive`: that handler is alive.
+    - `starting`: the attempt that starts now. It is not among those returned.
     """
     runs: list[Run] = []
     if record is not None:
-        runs = _RUNS.decode(record.history or NO_RUNS)
+        runs = _HISTORY_DECODER.decode(record.history or NO_RUNS)
         if report is not None and (report.name, report.state) == (record.name, "running"):
             stored = {(run.worker, run.started) for run in runs}
-            reported = _RUNS.decode(report.history or NO_RUNS)
+            reported = _HISTORY_DECODER.decode(report.history or NO_RUNS)
             if reported and (reported[-1].worker, reported[-1].started) not in stored:
                 runs += [run for run in reported[:-1] if (run.worker, run.started) not in stored]
-                runs.append(reported[-1] if runs_on else _lost(reported[-1]))
+                runs.append(reported[-1] if is_alive else _as_lost(reported[-1]))
         if record.state in ("dead", "dropped", "expired"):  # it may have ended without its handler
-            runs = _with_gap(runs, record.round, record.attempt - (record.state != "expired"), record.changed)
-    return runs if before is None else _with_gap(runs, before.round, before.attempt - 1, before.started)
+            runs = _with_missing_runs(runs, record.round, record.attempt - (record.state != "expired"), record.changed)
+    return (
+        runs if starting is None else _with_missing_runs(runs, starting.round, starting.attempt - 1, starting.started)
+    )
 
 
-def encoded(runs: Sequence[Run]) -> bytes:
-    """Return the column for these attempts. If it is too large, the oldest tracebacks are shortened. The oldest
-    attempts are left out only if that does not suffice, or if there are more than `MOST_RUNS`."""
+def encode_history(runs: Sequence[Run]) -> bytes:
+    """Return the column `history` for these attempts.
+
+    If it is too large, the oldest tracebacks are shortened. The oldest attempts are left out only if that does not
+    suffice, or if there are more than `MAX_RUNS`.
+    """
     if len(runs) == 1:  # the last attempt is always kept whole
         return msgspec.json.encode([runs[0]])
-    parts = [msgspec.json.encode(run) for run in runs[-MOST_RUNS:]]
-    excess = sum(map(len, parts)) + len(parts) + 1 - MOST_BYTES
-    for place, run in enumerate(runs[-MOST_RUNS:-1]):
+    parts = [msgspec.json.encode(run) for run in runs[-MAX_RUNS:]]
+    excess = sum(map(len, parts)) + len(parts) + 1 - MAX_HISTORY_BYTES  # the JSON list adds commas and two brackets
+    for index, run in enumerate(runs[-MAX_RUNS:-1]):
         if excess <= 0:
             break
-        brief = msgspec.json.encode(replace(run, traceback=run.traceback and shortened(run.traceback, _BRIEF)))
-        excess -= len(parts[place]) - len(brief)
-        parts[place] = brief
+        short_part = msgspec.json.encode(
+            replace(run, traceback=run.traceback and cut_middle(run.traceback, _SHORT_TRACEBACK_BYTES))
+        )
+        excess -= len(parts[index]) - len(short_part)
+        parts[index] = short_part
     while excess > 0 and parts[1:]:
         excess -= len(parts.pop(0)) + 1
     return b"[" + b",".join(parts) + b"]"

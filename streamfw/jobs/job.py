@@ -1,4 +1,4 @@
-"""A job and the end of a set, as programs see them."""
+"""The public types that describe a job, or a finished set of jobs, and the errors of waiting for a result."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ class Finished(msgspec.Struct, Generic[T]):
     def __post_init__(self) -> None:
         marks = self.marks
         self.marks = ""
-        for place, mark in enumerate(marks):
-            (self.done if mark == "+" else self.failed).append(f"{self.id}.{place}")
+        for index, mark in enumerate(marks):
+            (self.done if mark == "+" else self.failed).append(f"{self.id}.{index}")
 
 
 class UnknownJob(StreamError, LookupError):

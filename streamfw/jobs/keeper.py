@@ -1,9 +1,10 @@
-"""The records of one running app: writes them in groups, and watches the handlers that run.
+"""Writes the job records of a running app in groups, and monitors the handlers that run jobs.
 
 Theory of operation
-    Ends and retries gather in `pending`, and `flush` writes them together before their messages are settled. A quick
-    job costs no other write. A handler that still runs at a tick is reported in a second record, which must be renewed.
-    So a killed process leaves no job running, and the report never touches a row of the handler's transaction.
+    The records of finished and retried jobs gather in `pending`, and `flush` writes them together before their messages
+    are settled. A quick job costs no other write. A timer *ticks* every `TICK_SECONDS` seconds. A handler that still
+    runs at a tick gets a second record, its *report*, which must be renewed. So a killed process leaves no job running,
+    and the report never touches a row of the handler's transaction.
 
     Each tick also reads the records of the running handlers, to find cancellations. The ticks go on during a drain.
 """
@@ -23,43 +24,50 @@ import msgspec
 from streamfw.broker import Delivery, Health
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
-from streamfw.contracts.slot import CANCELLED, Slot
+from streamfw.contracts.slot import CANCELLED_BY_JOB, WorkerState
 from streamfw.contracts.store.jobs import OPEN, JobState
-from streamfw.contracts.supervisor import DONE, Pause, supervisor_of
+from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
 from streamfw.errors import BrokerError, PublishError
 from streamfw.unit_of_work import add_step
 
 from .clock import StoreClock
-from .history import Details, Run, encoded, was_lost
+from .history import Details, Run, encode_history, was_lost
 from .holding import release_ended
-from .keys import is_id, key_of, run_key
-from .kinds import GONE, JobRecord, Report, SetRecord, jobs_and_sets
-from .ledger import LEASE, Ledger, job_of
+from .keys import is_id, key_of, report_key
+from .kinds import MESSAGE_GONE, JobRecord, Report, SetRecord, jobs_and_sets
+from .ledger import REPORT_LEASE, Ledger, job_of
 from .progress import Progress
-from .sending import Sender, in_groups
-from .sets import Sets
+from .sending import JobSender, split_into_writes
+from .sets import JobSets
 
 logger = logging.getLogger("streamfw")
-TICK: Final = 0.25  # seconds
-_SWEEP: Final = 3.0  # seconds between two looks for old records, and for sets that a killed process has completed
-_RELEASE: Final = 600.0  # seconds between two looks for sets whose final message has ended, at most
-_CLOCK: Final = 600.0  # seconds between two questions for the store's time, which records tell too
-_CLEAN_UP: Final = 10.0  # seconds for which a cancelled handler is left alone
-_AGAIN: Final = 1.0  # seconds between two later cancellations
-_ROWS: Final = 2000  # of one write
+TICK_SECONDS: Final = 0.25
+# Seconds between two scans for old records, and for sets that a killed process has completed.
+_SWEEP_INTERVAL: Final = 3.0
+_MAX_RELEASE_INTERVAL: Final = 600.0  # seconds between two scans for sets whose final message has ended
+_CLOCK_INTERVAL: Final = 600.0  # seconds between two queries for the store's time; reads of records also give it
+_CLEANUP_SECONDS: Final = 10.0  # for how long a cancelled handler is left alone
+_RECANCEL_INTERVAL: Final = 1.0  # seconds between further cancellations of a handler that has still not returned
+_MAX_ROWS_PER_WRITE: Final = 2000
 
 
 class Attempt(msgspec.Struct):
-    """One message in one call of a handler. `record`: its key, name, round, owner, attempt and start.
+    """One message in one call of a handler.
 
-    `known`: the store has its record. `returned`, `reported` and `cancelled` are times of `Slot.clock`. `shown`: the
-    progress of the last report. `stored`: its success is stored already. `runs`: the history with this attempt last,
-    if the job has details. `is_copy`: an earlier message of the same batch has this job.
+    - `record`: the job's key, name, round, owner, attempt and start.
+    - `slot`: the state of the worker that calls the handler.
+    - `known`: the store has a record of the job.
+    - `returned`, `reported`, `cancelled`: when the handler returned, when it was last reported as running, and when the
+      job was found to be cancelled. These are times of `WorkerState.clock`, and None until then.
+    - `shown`: the progress in the last report.
+    - `stored`: the job's success is stored already.
+    - `runs`: the history with this attempt last, if the job has details.
+    - `is_copy`: an earlier message of the same batch belongs to the same job.
     """
 
     delivery: Delivery
     record: JobRecord
-    slot: Slot
+    slot: WorkerState
     progress: Progress
     known: bool
     returned: float | None = None
@@ -71,64 +79,69 @@ class Attempt(msgspec.Struct):
     is_copy: bool = False
 
     def report(self, state: JobState, keep: float) -> Report:
-        """Return the report of its handler."""
-        report = self._without_history(state, keep)
+        """Return the record that reports the state of the handler, to be kept for `keep` seconds."""
+        report = self._report_without_history(state, keep)
         if self.runs is not None:  # the job's record has the earlier attempts, except those of killed processes
-            report.history = encoded([*filter(was_lost, self.runs[:-1]), self.runs[-1]])
+            report.history = encode_history([*filter(was_lost, self.runs[:-1]), self.runs[-1]])
         return report
 
-    def _without_history(self, state: JobState, keep: float) -> Report:
+    def _report_without_history(self, state: JobState, keep: float) -> Report:
         job = self.record
-        report = Report(run_key(job.key), job.name, state, job.round, job.owner, job.attempt, keep=keep)
+        report = Report(report_key(job.key), job.name, state, job.round, job.owner, job.attempt, keep=keep)
         report.started = job.started
         report.progress = self.progress.reported
         return report
 
     def details(self) -> Details:
-        """Return the job while its handler runs."""
-        job = job_of(self.delivery.message_id, self.record, run_here=self._without_history("running", 0.0))
+        """Return the job with its input and history, as they are while its handler runs."""
+        job = job_of(self.delivery.message_id, self.record, local_report=self._report_without_history("running", 0.0))
         return Details(job, bytes(self.delivery.body), None, list(self.runs or ()))
 
 
-class Keeper(Component):
-    """Made for each build of an app with `Jobs`. `attempts`: by key, until their outcome is in `pending`. `handled`:
-    the names of the subscribers that have records. `by_hand`: the schedules whose firings have records only if
-    `App.fire` has made them. `loop` is set while the app runs."""
+class JobMonitor(Component):
+    """The component that `Jobs` adds to each build of an app.
+
+    It stores records, and cancels the handlers of cancelled jobs.
+    """
 
     name = "jobs"
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: JobSender) -> None:
         self.sender = sender
-        self.sets = Sets(sender)
-        self.attempts: dict[str, Attempt] = {}
-        self.pending: dict[str, JobRecord | Report] = {}
-        self.handled: set[str] = set()
-        self.by_hand: set[str] = set()
-        self._cancelled: dict[Progress, tuple[float, bool]] = {}  # when each call was last cancelled, and if repeatedly
-        self.loop: asyncio.AbstractEventLoop | None = None
+        self.sets = JobSets(sender)
+        self.attempts: dict[str, Attempt] = {}  # by the job's key, until their outcome is in `pending`
+        self.pending: dict[str, JobRecord | Report] = {}  # records that are not stored yet, by their keys
+        self.handled_names: set[str] = set()  # the queues whose subscribers in this app keep records
+        self.manual_only_schedules: set[str] = set()  # their firings have records only if `App.fire` has made them
+        # For each call of a handler: when it was last cancelled, and whether more than once.
+        self._cancelled_calls: dict[Progress, tuple[float, bool]] = {}
+        self.loop: asyncio.AbstractEventLoop | None = None  # set while the app runs
         self._tasks = supervisor_of(self)
-        self._troubles: dict[str, Trouble] = {}
-        self._sweep_at = 0.0
-        self._release_at = 0.0
-        self._clock_at = 0.0
+        self._troubles: dict[str, Trouble] = {}  # by the description of a background step
+        self._sweep_at = 0.0  # the loop's time of the next scan for complete sets and old records
+        self._release_at = 0.0  # the loop's time of the next scan for sets to release
+        self._read_clock_at = 0.0  # the loop's time of the next query for the store's time
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`. A missing migration ends the start."""
+        """Connect to the records and start the ticks.
+
+        See `Component.begin`. A missing migration makes the start fail.
+        """
         connection = app.connection(self.sender.store)
-        self.ledger = Ledger(self.sender.records(connection), self._run_here)
-        await self.ledger.records.read([run_key("")])
+        self.ledger = Ledger(self.sender.records(connection), self._local_report)
+        await self.ledger.records.read([report_key("")])  # raises if the table is missing
         self.clock = StoreClock()
         await self._read_clock()
         self.sender.open(connection, self.ledger, self.cancel)
-        self._flushing = asyncio.Lock()
-        self.sets.firing = asyncio.Lock()
+        self._flush_lock = asyncio.Lock()
+        self.sets.final_message_lock = asyncio.Lock()
         self._sweep_at = 0.0
         self._release_at = 0.0
         self.loop = asyncio.get_running_loop()
-        self._timer = self.loop.call_later(TICK, self._tick)
+        self._timer = self.loop.call_later(TICK_SECONDS, self._tick)
 
     async def close(self) -> None:
-        """See `Component.close`."""
+        """Stop the ticks, and store the pending records."""
         if self.loop is None:
             return
         self.loop = None
@@ -144,23 +157,28 @@ class Keeper(Component):
 
     def health(self) -> Health:
         """Fail while the store cannot be used, or the message of a set cannot be sent."""
-        reasons = [one.text for one in self._troubles.values() if one.text]
+        reasons = [trouble.text for trouble in self._troubles.values() if trouble.text]
         return Health(not reasons, "; ".join(reasons))
 
     def gauges(self) -> dict[str, float]:
-        """The number of records that are not stored yet."""
+        """Return the number of records that are not stored yet."""
         return {"unstored": len(self.pending)}
 
-    # -- asking
+    # -- reading and cancelling
 
-    def _run_here(self, key: str) -> Report | None:
-        here = self.attempts.get(key)
-        return here.report("running", 0.0) if here and _runs(here) else None
+    def _local_report(self, key: str) -> Report | None:
+        """Return the report for a job whose handler runs in this process now, or else None."""
+        attempt = self.attempts.get(key)
+        return attempt.report("running", 0.0) if attempt and _is_running(attempt) else None
 
     def ledger_of(self, using: object, writes: bool = False) -> Ledger:
-        """Return the jobs as the transaction of ``using=`` sees them. It needs no running app."""
-        if (records := self.sender.of_caller(using)) is not None:
-            return Ledger(records, self._run_here, joined=True)
+        """Return a ledger that sees the jobs as the transaction of ``using=`` does. It needs no running app.
+
+        A handler's transaction may be in another broker than the store. Then reads use the app's own ledger, and a
+        caller that `writes` gets a `ValueError`.
+        """
+        if (records := self.sender.caller_records(using)) is not None:
+            return Ledger(records, self._local_report, joined=True)
         if writes:
             raise ValueError(
                 f"using=: the handler's transaction is not in {self.sender.store!r}, the store of Jobs: call this "
@@ -169,50 +187,63 @@ class Keeper(Component):
         return self.ledger
 
     async def cancel(self, id: str) -> bool:
-        """See `Jobs.cancel`."""
+        """Cancel a job or a set, as `Jobs.cancel` describes.
+
+        Then, without waiting for a tick, cancel its handlers in this process, and send the final message of a set that
+        is now complete.
+        """
         if not await self.ledger.cancel(id):
             return False
 
         async def follow_up() -> None:
             with suppress(BrokerError):  # the next tick and the next sweep do the same
-                await self._find_cancelled()
+                await self._check_cancellations()
                 for record in jobs_and_sets(await self.ledger.records.read([key_of(id)])).values():
                     await self.check_sets([record.key if isinstance(record, SetRecord) else record.tag])
 
-        async def repeat() -> None:  # on SQLite, the cancellation was a part of the handler's transaction
+        async def cancel_again() -> None:  # on SQLite, the cancellation was a part of the handler's transaction
             await self.ledger.cancel(id)
             await follow_up()
 
-        await add_step(follow_up, otherwise=repeat)
+        await add_step(follow_up, otherwise=cancel_again)
         return True
 
     # -- writing
 
     async def flush(self) -> None:
         """Store the pending records, and send the messages of the sets that this completes. Raises `BrokerError`."""
-        async with self._flushing:
+        async with self._flush_lock:
             tags: set[str | None] = set()
-            for some in in_groups(list(self.pending.values()), _ROWS):
-                written = await self.ledger.records.put(some)
-                tags.update(written.values())
-                # A cancelled record stays until its message has ended, which a refused end shows too.
-                late = [one for one in some if one.key not in written and one.state not in OPEN]
-                if late := [msgspec.structs.replace(one, state="cancelled", value=GONE, error="") for one in late]:
-                    await self.ledger.records.put(late)
-                for one in some:
-                    if self.pending.get(one.key) is one:
-                        del self.pending[one.key]
+            for group in split_into_writes(list(self.pending.values()), _MAX_ROWS_PER_WRITE):
+                written = await self.ledger.records.put(group)
+                tags.update(written.values())  # the tag of a member is the key of its set
+                # A cancelled record stays until its message has ended, and a final record that the store has refused
+                # shows that end too.
+                ended_after_cancel = [
+                    record for record in group if record.key not in written and record.state not in OPEN
+                ]
+                if ended_after_cancel := [
+                    msgspec.structs.replace(record, state="cancelled", value=MESSAGE_GONE, error="")
+                    for record in ended_after_cancel
+                ]:
+                    await self.ledger.records.put(ended_after_cancel)
+                for record in group:
+                    if self.pending.get(record.key) is record:
+                        del self.pending[record.key]
         await self.check_sets(tags)
 
     def flush_soon(self) -> None:
         """Store the pending records without waiting for a settlement, which a retry in the process does not have."""
-        self._start("storing records", self.flush)
+        self._start_step("storing records", self.flush)
 
     async def check_sets(self, tags: Iterable[str | None]) -> None:
-        """Send the messages of those of these sets that are complete. A sweep repeats and reports what fails."""
-        if sets := [tag for tag in tags if is_id(tag)]:
+        """Send the final messages of the complete sets among these tags.
+
+        After a failure, the next tick sweeps all sets and reports the error.
+        """
+        if set_keys := [tag for tag in tags if is_id(tag)]:
             try:
-                await self.sets.fire_complete(sets)
+                await self.sets.finish_complete(set_keys)
             except Exception:  # also of publish middleware
                 self._sweep_at = 0.0
 
@@ -220,28 +251,32 @@ class Keeper(Component):
 
     def _tick(self) -> None:
         assert self.loop is not None
-        self._timer = self.loop.call_later(TICK, self._tick)
-        self._report()
+        self._timer = self.loop.call_later(TICK_SECONDS, self._tick)
+        self._report_running()
         self.flush_soon()
-        self._start("looking for cancelled jobs", self._find_cancelled)
+        self._start_step("looking for cancelled jobs", self._check_cancellations)
         if self.loop.time() >= self._sweep_at:
-            self._sweep_at = self.loop.time() + _SWEEP
-            self._start("finishing sets", lambda: self.sets.sweep(self.handled))
-            self._start("removing old records", self._prune)
-            if self.handled and self.loop.time() >= self._clock_at:
-                self._start("reading the clock", self._read_clock)
+            self._sweep_at = self.loop.time() + _SWEEP_INTERVAL
+            self._start_step("finishing sets", lambda: self.sets.sweep(self.handled_names))
+            self._start_step("removing old records", self._prune)
+            if self.handled_names and self.loop.time() >= self._read_clock_at:
+                self._start_step("reading the clock", self._read_clock)
 
     async def _read_clock(self) -> None:
-        asked = self.clock.ticks()
-        self.clock.note(await self.ledger.records.now(), asked)
-        self._clock_at = asked + _CLOCK
+        asked_at = self.clock.loop_time()
+        self.clock.record(await self.ledger.records.now(), asked_at)
+        self._read_clock_at = asked_at + _CLOCK_INTERVAL
 
-    def _start(self, what: str, step: Callable[[], Awaitable[None]]) -> None:
+    def _start_step(self, description: str, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step in a background task, unless the app has stopped."""
         if self.loop is not None:
-            self._tasks.repeat(what, partial(self._watched, what, step))
+            self._tasks.repeat(description, partial(self._run_step, description, step))
 
-    async def _watched(self, what: str, step: Callable[[], Awaitable[None]]) -> Pause:
-        trouble = self._troubles.setdefault(what, Trouble(logger, f"jobs in {self.sender.store!r}: {what}"))
+    async def _run_step(self, description: str, step: Callable[[], Awaitable[None]]) -> StepResult:
+        """Run a background step once. If it fails, health reports that until the step succeeds."""
+        trouble = self._troubles.setdefault(
+            description, Trouble(logger, f"jobs in {self.sender.store!r}: {description}")
+        )
         try:
             await step()
         except Exception as error:  # also of publish middleware
@@ -250,55 +285,71 @@ class Keeper(Component):
             trouble.worked()
         return DONE
 
-    def _report(self) -> None:
-        keep = self.sender.keep + LEASE
-        for key, one in self.attempts.items():
-            now = one.slot.clock()
-            if not _runs(one) or now - one.slot.started < TICK / 4:
-                continue
-            if one.reported is None or now - one.reported > LEASE / 4 or one.shown is not one.progress.reported:
-                one.reported = now
-                one.shown = one.progress.reported
-                self.pending[run_key(key)] = one.report("running", keep)
-            if not one.known:  # its publisher has no Jobs
-                one.known = True
-                first = JobRecord(key, one.record.name, "waiting", keep=self.sender.keep_open, input=one.record.input)
-                self.pending.setdefault(key, first)
+    def _report_running(self) -> None:
+        """Add a pending report for each running handler that has none yet, needs it renewed, or has new progress.
 
-    async def _find_cancelled(self) -> None:
-        running = {key: one for key, one in self.attempts.items() if one.returned is None}
-        for record in await self.ledger.records.read(list(running)) if running else ():
-            one = running[record.key]
-            if one.returned is not None or (record.state, record.name) != ("cancelled", one.record.name):
+        A handler that has run for less than a quarter of a tick is left out.
+        """
+        keep = self.sender.keep + REPORT_LEASE
+        for key, attempt in self.attempts.items():
+            now = attempt.slot.clock()
+            if not _is_running(attempt) or now - attempt.slot.started_at < TICK_SECONDS / 4:
                 continue
-            one.cancelled = one.slot.clock()
-            one.progress.cancelled = True
+            if (
+                attempt.reported is None
+                or now - attempt.reported > REPORT_LEASE / 4
+                or attempt.shown is not attempt.progress.reported
+            ):
+                attempt.reported = now
+                attempt.shown = attempt.progress.reported
+                self.pending[report_key(key)] = attempt.report("running", keep)
+            if not attempt.known:  # its publisher has no Jobs
+                attempt.known = True
+                first_record = JobRecord(
+                    key, attempt.record.name, "waiting", keep=self.sender.keep_open, input=attempt.record.input
+                )
+                self.pending.setdefault(key, first_record)
+
+    async def _check_cancellations(self) -> None:
+        """Read the records of the running jobs, and cancel the handlers of those that were cancelled."""
+        running = {key: attempt for key, attempt in self.attempts.items() if attempt.returned is None}
+        for record in await self.ledger.records.read(list(running)) if running else ():
+            attempt = running[record.key]
+            if attempt.returned is not None or (record.state, record.name) != ("cancelled", attempt.record.name):
+                continue
+            attempt.cancelled = attempt.slot.clock()
+            attempt.progress.cancelled = True
         # The jobs of a batch share one call, and its `Progress`.
         calls = {
-            one.progress: one.slot for one in self.attempts.values() if one.progress.cancelled and one.returned is None
+            attempt.progress: attempt.slot
+            for attempt in self.attempts.values()
+            if attempt.progress.cancelled and attempt.returned is None
         }
-        self._cancelled = {call: self._cancel_if_due(slot, self._cancelled.get(call)) for call, slot in calls.items()}
+        self._cancelled_calls = {
+            call: self._cancel_if_due(worker, self._cancelled_calls.get(call)) for call, worker in calls.items()
+        }
 
-    def _cancel_if_due(self, slot: Slot, last: tuple[float, bool] | None) -> tuple[float, bool]:
-        """Cancel a handler, unless it still has time to clean up. Return its new entry of `_cancelled`."""
-        now = slot.clock()
-        if last is not None:
-            since, repeatedly = last
-            if slot.in_thread:  # its providers clean up after the thread
-                return now, repeatedly
-            if now - since < (_AGAIN if repeatedly else _CLEAN_UP):
-                return last
-        slot.cancel("spoiled", CANCELLED)
-        return now, last is not None
+    def _cancel_if_due(self, worker: WorkerState, last_cancel: tuple[float, bool] | None) -> tuple[float, bool]:
+        """Cancel a handler, unless it still has time to clean up. Return its new entry of `_cancelled_calls`."""
+        now = worker.clock()
+        if last_cancel is not None:
+            cancelled_at, was_repeated = last_cancel
+            if worker.in_thread:  # its providers clean up after the thread
+                return now, was_repeated
+            if now - cancelled_at < (_RECANCEL_INTERVAL if was_repeated else _CLEANUP_SECONDS):
+                return last_cancel
+        worker.cancel("spoiled", CANCELLED_BY_JOB)
+        return now, last_cancel is not None
 
     async def _prune(self) -> None:
+        """Release the sets whose final message has ended, if that is due, and remove all expired records."""
         if self.ledger.records.seals and (now := asyncio.get_running_loop().time()) >= self._release_at:
             await release_ended(self.ledger.records)
-            self._release_at = now + min(self.sender.keep, _RELEASE)
-        while await self.ledger.records.prune(_ROWS) >= _ROWS:
+            self._release_at = now + min(self.sender.keep, _MAX_RELEASE_INTERVAL)
+        while await self.ledger.records.prune(_MAX_ROWS_PER_WRITE) >= _MAX_ROWS_PER_WRITE:
             pass
 
 
-def _runs(attempt: Attempt) -> bool:
+def _is_running(attempt: Attempt) -> bool:
     """Return whether a handler runs, and does not wait for a thread, a process or its transaction."""
-    return attempt.returned is None and attempt.slot.started < math.inf
+    return attempt.returned is None and attempt.slot.started_at < math.inf

@@ -1,4 +1,8 @@
-"""The keys and tags of records. Those that are no ids begin with a space."""
+"""The keys and tags of the records in a store of jobs.
+
+A *key* identifies a record, and a *tag* joins several, such as the members of a set. The key of a job or a set is its
+id, or a digest of that. All other keys and tags begin with a space, so they never collide with an id.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import hashlib
 import re
 from typing import Final, TypeGuard
 
-THEN: Final = ".then"  # follows the id of a set in that of its final message
+FINAL_SUFFIX: Final = ".then"  # the id of a set's final message is the id of the set plus this
 
 
 def digest(*texts: str) -> str:
@@ -14,18 +18,21 @@ def digest(*texts: str) -> str:
     return hashlib.sha256(ascii(texts).encode()).hexdigest()[:32]
 
 
-def key_of(identity: object) -> str:
-    """Return the key for any message id. Raises `TypeError` if it is no text."""
-    if not isinstance(identity, str):
-        raise TypeError(f"the id of a job is the text that its publish returned, not {type(identity).__name__}")
-    if identity.isascii() and identity.isprintable() and 0 < len(identity) <= 200 and identity[0] not in " #":
-        return identity
-    return f"#{digest(identity)}"
+def key_of(message_id: object) -> str:
+    """Return the key for any message id: the id itself, or a digest if it is too long or not plain.
+
+    Raises `TypeError` if the id is no string.
+    """
+    if not isinstance(message_id, str):
+        raise TypeError(f"the id of a job is the text that its publish returned, not {type(message_id).__name__}")
+    if message_id.isascii() and message_id.isprintable() and 0 < len(message_id) <= 200 and message_id[0] not in " #":
+        return message_id
+    return f"#{digest(message_id)}"
 
 
-def is_digest(identity: str) -> bool:
+def is_digest(text: str) -> bool:
     """Return whether a text looks like the key of an id that is too long or not plain."""
-    return re.fullmatch("#[0-9a-f]{32}", identity) is not None
+    return re.fullmatch("#[0-9a-f]{32}", text) is not None
 
 
 def is_id(key: str | None) -> TypeGuard[str]:
@@ -38,18 +45,18 @@ def job_key(key: str) -> str:
     return key.removeprefix(" run ")
 
 
-def run_key(key: str) -> str:
+def report_key(key: str) -> str:
     """Return the key of the record that reports a running handler."""
     return f" run {key}"
 
 
-def sets_tag(name: str) -> str:
-    """Return the tag of the sets at a name, until they are closed."""
+def open_sets_tag(name: str) -> str:
+    """Return the tag that the sets of a queue have until they are closed."""
     return f" sets {digest(name)}"
 
 
 def claim_key(address: str, name: str, unique_key: str) -> str:
-    """Return the key of the record whose tag is the set with a unique key."""
+    """Return the key of the record by which a set claims a unique key. That record has the set as its tag."""
     return f" set {digest(address, name, unique_key)}"
 
 

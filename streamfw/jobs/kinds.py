@@ -1,6 +1,7 @@
-"""The four kinds of records: a job, the report of its handler, a set, and the unique key of a set.
+"""The four types of records in a store of jobs: a job, the report of its handler, a set, and the unique key of a set.
 
-A store keeps all of them in one table, and returns each as a plain `Record`. `among` picks one kind out of a read.
+A store keeps all of them in one table, and returns each as a plain `Record`. `among` picks one type out of a read. A
+*set* is a group of jobs, its *members*. When all of them have ended, its *final message* is published.
 """
 
 from __future__ import annotations
@@ -14,70 +15,86 @@ from msgspec.structs import replace
 
 from streamfw.contracts.store.jobs import NOT_STORED, SET, Record
 
-from .keys import THEN, job_key, sets_tag
+from .keys import FINAL_SUFFIX, job_key, open_sets_tag
 
-__all__ = ["FINALS", "GONE", "LETTER", "NOT_STORED", "JobRecord", "Report", "SetKey", "SetRecord", "jobs_and_sets"]
+__all__ = [
+    "DEAD_LETTERED",
+    "FINALS_TAG",
+    "MESSAGE_GONE",
+    "NOT_STORED",
+    "JobRecord",
+    "Report",
+    "SetKeyClaim",
+    "SetRecord",
+    "jobs_and_sets",
+]
 
-FINALS: Final = " finals"  # the tag of the final messages whose sets are held
-GONE: Final = b"gone"  # the value of a cancelled job whose message has ended
-LETTER: Final = b"dead letter"  # the value of an expired job that is one
-_FOR_EVER: Final = 100 * 365 * 86400.0  # seconds
-_FIELDS: Final = attrgetter(*Record.__struct_fields__)  # a store may return a subclass with more
+FINALS_TAG: Final = " finals"  # the tag of the final messages whose sets are still retained
+MESSAGE_GONE: Final = b"gone"  # the value of a cancelled job whose message has ended
+DEAD_LETTERED: Final = b"dead letter"  # the value of an expired job whose message has become a dead letter
+_FOREVER_SECONDS: Final = 100 * 365 * 86400.0
+_record_fields: Final = attrgetter(*Record.__struct_fields__)  # a store may return a subclass with more fields
 
 
 class JobRecord(Record):
     """A job. It is never ``running``, because only a `Report` says that.
 
     - `key`: `key_of` its id. `owner`: the group that has handled it, if any.
-    - `tag`: the key of its set, a `unique_tag`, or `FINALS`.
-    - `value`: its result, `GONE` or `LETTER`.
+    - `tag`: the key of its set, a `unique_tag`, or `FINALS_TAG`.
+    - `value`: its result, `MESSAGE_GONE` or `DEAD_LETTERED`.
     """
 
     @staticmethod
     def among(rows: Iterable[Record]) -> dict[str, JobRecord]:
         """Return the jobs by their keys."""
-        return {row.key: JobRecord(*_FIELDS(row)) for row in rows if row.is_job}
+        return {row.key: JobRecord(*_record_fields(row)) for row in rows if row.is_job}
 
     @property
     def is_letter(self) -> bool:
         """Whether its message has become a dead letter."""
-        return self.state == "dead" or (self.state == "expired" and self.value == LETTER)
+        return self.state == "dead" or (self.state == "expired" and self.value == DEAD_LETTERED)
 
     @property
     def next_round(self) -> str:
-        """The header of its dead letter, by which a requeue begins the next round."""
+        """The value of the header by which its dead letter, if requeued, starts the next round of the job."""
         return f"{self.round + 1} {self.key}"
 
 
 class Report(Record):
-    """Says that the handler of a job is ``running``, or ``waiting`` again. `key`: the `run_key` of that job."""
+    """A record that says that the handler of a job is ``running``, or ``waiting`` again.
+
+    `key`: the `report_key` of that job.
+    """
 
     @staticmethod
     def among(rows: Iterable[Record]) -> dict[str, Report]:
         """Return the reports by the keys of their jobs."""
-        return {key: Report(*_FIELDS(row)) for row in rows if (key := job_key(row.key)) != row.key}
+        return {key: Report(*_record_fields(row)) for row in rows if (key := job_key(row.key)) != row.key}
 
 
 class SetRecord(Record):
     """A set. `key`: its id, which its members have as their tag.
 
-    An open set has a `sets_tag`, and its `value` describes the final message. See `sealed` for what follows.
+    An open set has a `open_sets_tag`, and its `value` describes the final message. See `sealed` for what follows.
     """
 
     @staticmethod
     def among(rows: Iterable[Record]) -> dict[str, SetRecord]:
         """Return the sets by their keys."""
-        return {row.key: SetRecord(*_FIELDS(row)) for row in rows if row.owner == SET}
+        return {row.key: SetRecord(*_record_fields(row)) for row in rows if row.owner == SET}
 
     @staticmethod
-    def opened(key: str, name: str, then: bytes) -> SetRecord:
-        """Return a new set, whose members have this name."""
-        return SetRecord(key, name, "waiting", owner=SET, value=then, tag=sets_tag(name))
+    def create(key: str, name: str, final_message: bytes) -> SetRecord:
+        """Return a new, open set whose members are published to `name`. `final_message`: its encoded description."""
+        return SetRecord(key, name, "waiting", owner=SET, value=final_message, tag=open_sets_tag(name))
 
     def sealed(self, keep: float) -> SetRecord:
-        """Return this set once its final message is published. It has no tag then, and its value is `keep`."""
+        """Return this set as it is stored once its final message is published.
+
+        It has no tag then, and its value is `keep`.
+        """
         state = self.state if self.state == "cancelled" else "done"
-        return replace(self, state=state, tag=None, value=msgspec.json.encode(keep), keep=_FOR_EVER)
+        return replace(self, state=state, tag=None, value=msgspec.json.encode(keep), keep=_FOREVER_SECONDS)
 
     @property
     def keep_after_end(self) -> float:
@@ -87,18 +104,18 @@ class SetRecord(Record):
     @property
     def final_key(self) -> str:
         """The key of its final message."""
-        return self.key + THEN
+        return self.key + FINAL_SUFFIX
 
 
-class SetKey(Record):
+class SetKeyClaim(Record):
     """The unique key of a set. It has that set as its `tag`, and so is removed with the members."""
 
     @staticmethod
-    def of(record: SetRecord, key: str) -> SetKey:
+    def of(record: SetRecord, key: str) -> SetKeyClaim:
         """Return the claim of a set to this `claim_key`."""
-        return SetKey(key, record.name, "done", tag=record.key, keep=record.keep)
+        return SetKeyClaim(key, record.name, "done", tag=record.key, keep=record.keep)
 
 
 def jobs_and_sets(rows: Sequence[Record]) -> dict[str, JobRecord | SetRecord]:
-    """Return the records that an id can name, by their keys."""
+    """Return the jobs and sets among these rows, by their keys. Only these records can be named by an id."""
     return {**JobRecord.among(rows), **SetRecord.among(rows)}

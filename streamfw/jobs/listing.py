@@ -2,8 +2,8 @@
 
 Theory of operation
     A store has an index for each filter, and a cursor is a position in them. A record does not say that its handler
-    runs: a report beside it does. So a page reads *candidates* from an index, and keeps those whose state, as `get`
-    shows it, is the wanted one. The candidates for ``running`` are the reports.
+    runs: a report beside it does. So a page reads *candidates* from an index, and keeps those whose state, as
+    `Ledger.get` shows it, is the wanted one. The candidates for ``running`` are the reports.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ import msgspec
 from streamfw.broker import Connection
 from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record
 
-from .filters import FIRST, STATES, Filter, filter_of, tasks_of
+from .filters import FIRST_PAGE, STATES, JobFilter, filter_of, tasks_of
 from .job import Job
-from .keys import job_key, run_key
+from .keys import job_key, report_key
 from .kinds import Report, jobs_and_sets
 from .ledger import Ledger, job_of
 
 __all__ = ["MOST", "STATES", "JobPage", "list_jobs"]
 
 MOST: Final = 1000  # jobs of one page
-_READS: Final = 4  # of candidates for one page, at most
+_MAX_READS_PER_PAGE: Final = 4  # reads of candidates
+# A position: the time of creation in microseconds, and the key in hex.
 _CURSOR: Final = re.compile(r"([0-9]{1,16})-((?:[0-9a-f]{2}){1,255})")
 
 
@@ -76,66 +77,80 @@ async def list_jobs(
     if not 1 <= limit <= MOST:
         raise ValueError(f"a page has 1 to {MOST} jobs, not {limit}")
     ledger = Ledger.of(connection)
-    position = FIRST if before is None else _position(before)
+    position = FIRST_PAGE if before is None else _parse_cursor(before)
     if state not in ("running", "retrying") and until < position[0] / 1e6:  # a report is later than its job
         position = round(max(until, 0.0) * 1e6), ""
     page = JobPage()
     listed = list[Record]()
-    chosen = await filter_of(ledger.records, name, queues)
-    for _ in range(_READS):
-        wanted = limit - len(listed)
-        candidates = [one for one in await _candidates(chosen, state, position, wanted + 1) if one.created >= since]
-        for record, job in await _in_state(ledger, await chosen.own(candidates[:wanted]), state):
+    job_filter = await filter_of(ledger.records, name, queues)
+    for _ in range(_MAX_READS_PER_PAGE):
+        missing_count = limit - len(listed)
+        candidates = [
+            candidate
+            for candidate in await _read_candidates(job_filter, state, position, missing_count + 1)
+            if candidate.created >= since
+        ]
+        for record, job in await _jobs_in_state(
+            ledger, await job_filter.keep_matching(candidates[:missing_count]), state
+        ):
             if since <= record.created < until:
                 listed.append(record)
                 page.jobs.append(job)
-        if len(candidates) <= wanted:
+        if len(candidates) <= missing_count:
             page.older = None
             break
-        position = candidates[wanted - 1].position
+        position = candidates[missing_count - 1].position
         page.older = f"{position[0]}-{position[1].encode().hex()}"
         if len(listed) == limit:
             break
     page.sets = await ledger.sets_of(listed)
     page.tasks = await tasks_of(ledger.records, listed)
-    page.rounds = {one.key: one.round for one in listed}
+    page.rounds = {record.key: record.round for record in listed}
     return page
 
 
-def _position(cursor: str) -> Position:
+def _parse_cursor(cursor: str) -> Position:
     if (parts := _CURSOR.fullmatch(cursor)) is not None:
         created = int(parts[1])
         key = bytes.fromhex(parts[2]).decode("latin-1")
-        if created < FIRST[0] and key.isascii() and key.isprintable():
+        if created < FIRST_PAGE[0] and key.isascii() and key.isprintable():
             return created, key
     raise ValueError(f"{cursor[:80]!r} is no cursor: give the one that the previous page names, or begin without one")
 
 
-async def _candidates(chosen: Filter, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
-    found = await chosen.newest(state, before, limit)
+async def _read_candidates(
+    job_filter: JobFilter, state: JobState | None, before: Position, limit: int
+) -> Sequence[Record]:
+    """Return the newest records before a position that may belong to a job in this state."""
+    records = await job_filter.newest(state, before, limit)
     if state != "retrying":
-        return found
-    reports = await chosen.newest("running", before, limit)  # their process may have stopped
-    return sorted([*found, *reports], key=lambda one: one.position, reverse=True)[:limit]
+        return records
+    reports = await job_filter.newest("running", before, limit)  # a job whose report has expired is shown as retrying
+    return sorted([*records, *reports], key=lambda record: record.position, reverse=True)[:limit]
 
 
-async def _in_state(ledger: Ledger, candidates: Sequence[Record], state: JobState | None) -> list[tuple[Record, Job]]:
+async def _jobs_in_state(
+    ledger: Ledger, candidates: Sequence[Record], state: JobState | None
+) -> list[tuple[Record, Job]]:
     """Return the records and jobs of the candidates that are in this state."""
+    # The report of each job, and the job of each report.
     counterparts = [
-        run_key(one.key) if one.is_job else job_key(one.key) for one in candidates if one.state in (*OPEN, "cancelled")
+        report_key(candidate.key) if candidate.is_job else job_key(candidate.key)
+        for candidate in candidates
+        if candidate.state in (*OPEN, "cancelled")
     ]
     rows = list(candidates)
     if counterparts:
         rows += await ledger.records.read(counterparts)
     records = jobs_and_sets(rows)
     reports = Report.among(rows)
-    found: list[tuple[Record, Job]] = []
-    for one in candidates:
-        if (record := records.get(job_key(one.key))) is None:
+    matches: list[tuple[Record, Job]] = []
+    for candidate in candidates:
+        if (record := records.get(job_key(candidate.key))) is None:
             continue
-        if not one.is_job and record.state == state == "retrying":
+        if not candidate.is_job and record.state == state == "retrying":
             continue  # its record is a candidate too
         job = job_of(record.key, record, reports.get(record.key))
         if state in (None, job.state):
-            found.append((record, job))
-    return found
+            matches.append((record, job))
+    return matches

@@ -1,4 +1,4 @@
-"""A job with its result and members, as the command line and the dashboard show it."""
+"""Looks up one job with its result, history and members, as the command line and the dashboard show it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from streamfw.broker import Connection
 from streamfw.contracts.store.jobs import OPEN, JobState
 from streamfw.errors import BrokerRefused, Unsupported
 from streamfw.message import Message
-from streamfw.observe.messages import SHOWN, body_of, body_text
+from streamfw.observe.messages import MAX_SHOWN_CHARS, body_of, body_text
 from streamfw.util.printable import one_line, printable
 from streamfw.util.quantities import age
-from streamfw.util.task_names import FIRINGS, task_in
+from streamfw.util.task_names import FIRINGS_PREFIX, task_name_in
 
 from .component import Jobs
 from .history import Run
@@ -26,16 +26,23 @@ from .kinds import JobRecord
 from .ledger import Ledger
 
 NO_RECORD: Final = "It was not published to a name of Jobs(..), is not committed yet, or is older than keep=."
-_LISTED: Final = 100
-_URGENCY: Final = {"dead": 0, "dropped": 0, "expired": 0, "retrying": 1, "waiting": 2, "cancelled": 3, "done": 4}
+_MAX_LISTED_MEMBERS: Final = 100
+# Members with a lower number are listed first.
+_LISTING_ORDER: Final = {"dead": 0, "dropped": 0, "expired": 0, "retrying": 1, "waiting": 2, "cancelled": 3, "done": 4}
 
 
-class Found(msgspec.Struct):
-    """A job, and its encoded `result` if it has one. `listed`: up to 100 members of a set, failed ones first.
-    `set`: the id of the set of a member or a final message. `input`, `history`: if the job has details.
-    `input_is_cut`: `input` is only the start. `is_letter`: its message has become a dead letter. `now`: the time of the
-    store, with which the times of the job can be compared. `round`: see `Record.round`. `enqueued`: for a firing of a
-    periodic task, that task."""
+class JobView(msgspec.Struct):
+    """A job or a set, with all that a page shows about it.
+
+    - `result`: its encoded result, if it has one.
+    - `listed`: up to 100 members of a set, failed ones first.
+    - `set`: the id of the set of a member or a final message.
+    - `input`, `history`: set if the job has details. `input_is_cut`: `input` is only the start.
+    - `is_letter`: its message has become a dead letter.
+    - `now`: the time of the store, with which the times of the job can be compared.
+    - `round`: see `Record.round`.
+    - `enqueued`: for a firing of a periodic task, the task that it has enqueued.
+    """
 
     job: Job
     result: bytes | None = None
@@ -57,13 +64,13 @@ class Found(msgspec.Struct):
     @property
     def task(self) -> str | None:
         """Its name, if it is a task of Django."""
-        return task_in(self.job.name, self.input)
+        return task_name_in(self.job.name, self.input)
 
     def facts(self) -> list[tuple[str, str]]:
         """Return the labels and texts of the fields that are set."""
         job = self.job
         times = {"created (UTC)": job.created, "started (UTC)": job.started, "ended (UTC)": job.ended}
-        found = {
+        texts = {
             "task": self.task,
             "its task": self.enqueued and f"{self.enqueued.id} ({self.enqueued.state})",
             "name": job.name,
@@ -71,25 +78,31 @@ class Found(msgspec.Struct):
             "error": job.error,
             "progress": None if job.progress is None else msgspec.json.encode(job.progress).decode(),
             "members": ", ".join(f"{count:,} {state}" for state, count in sorted((job.members or {}).items())),
-            **{label: f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}" for label, at in times.items() if at},
+            **{
+                label: f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S}"
+                for label, timestamp in times.items()
+                if timestamp
+            },
         }
         if (seconds := duration_of(job, self.now)) is not None:
-            found["took" if job.ended else "running for"] = age(seconds)
-        return [(label, text) for label, text in found.items() if text]
+            texts["took" if job.ended else "running for"] = age(seconds)
+        return [(label, text) for label, text in texts.items() if text]
 
     def input_text(self) -> str:
         """Return the body of its message as printable text, or nothing."""
-        return "" if self.input is None else body_text(self.input, is_cut=self.input_is_cut, most=SHOWN + 1)
+        return (
+            "" if self.input is None else body_text(self.input, is_cut=self.input_is_cut, max_chars=MAX_SHOWN_CHARS + 1)
+        )
 
     def attempts(self) -> list[tuple[str, str]]:
         """Return a heading for each attempt, and its traceback or nothing. Both are printable."""
-        shown = []
+        entries = []
         for number, run in enumerate(self.history, 1):
             started = f"{datetime.fromtimestamp(run.started, UTC):%Y-%m-%d %H:%M:%S} UTC"
             where = f"on {run.worker}, {started}" if run.worker else "on an unknown worker"
             heading = f"attempt {number} {where}" + (f": {run.error_class}" if run.error_class else "")
-            shown.append((one_line(heading), printable(run.traceback or "").rstrip()))
-        return shown
+            entries.append((one_line(heading), printable(run.traceback or "").rstrip()))
+        return entries
 
     def result_text(self) -> str:
         """Return the result as printable text, or nothing."""
@@ -102,53 +115,62 @@ def duration_of(job: Job, now: float) -> float | None:
     return max(end - job.started, 0.1) if job.started and end else None
 
 
-def news_of(job: Job) -> str:
+def progress_or_error(job: Job) -> str:
     """Return a job's progress while it runs, or else its last error."""
     if job.state == "running" and job.progress is not None:
         return msgspec.json.encode(job.progress).decode()
     return job.error or ""
 
 
-def store_of(components: Iterable[object]) -> str | None:
+def job_store_name(components: Iterable[object]) -> str | None:
     """Return the name of the broker that has the records of a built app."""
-    return next((one.store for one in components if isinstance(one, Jobs)), None)
+    return next((component.store for component in components if isinstance(component, Jobs)), None)
 
 
-async def look_up(connection: Connection, id: str, *, whole_input: bool = False) -> Found | None:
-    """Return a job or a set, with the start of its input or the whole. Raises `BrokerError`, and `Unsupported` if the
-    broker keeps no records."""
+async def look_up_job(connection: Connection, id: str, *, whole_input: bool = False) -> JobView | None:
+    """Return a job or a set, or None if it has no record. Without `whole_input`, only the start of its input is read.
+
+    Raises `BrokerError`, and `Unsupported` if the broker keeps no records.
+    """
     ledger = Ledger.of(connection)
     if (job := await ledger.get(id)) is None:
         return None
-    found = Found(job, now=await ledger.records.now())
+    view = JobView(job, now=await ledger.records.now())
     key = await ledger.key_of(id)
     rows = await ledger.records.read([key])
-    found.set = (await ledger.sets_of(rows)).get(key)
-    found.round = max((one.round for one in rows), default=0)
-    found.is_letter = any(one.is_letter for one in JobRecord.among(rows).values())
+    view.set = (await ledger.sets_of(rows)).get(key)
+    view.round = max((row.round for row in rows), default=0)
+    view.is_letter = any(record.is_letter for record in JobRecord.among(rows).values())
     if job.state == "done":
         with suppress(TimeoutError, JobFailed, UnknownJob):  # it may have changed meanwhile
-            found.result = await ledger.result(id, bytes, timeout=0)
-    if job.name.startswith(FIRINGS) and found.result:
-        found.enqueued = await ledger.get(found.result.decode(errors="replace").strip('"'))
+            view.result = await ledger.result(id, bytes, timeout=0)
+    if job.name.startswith(FIRINGS_PREFIX) and view.result:
+        view.enqueued = await ledger.get(view.result.decode(errors="replace").strip('"'))
     with suppress(BrokerRefused, Unsupported):  # a store without the columns has no job with details
         detailed = ledger.records.detailed()
         if job.then is None and (details := await Ledger(detailed).details(id, with_input=whole_input)) is not None:
-            found.input = details.input
-            found.history = details.history
-            if not whole_input and (start := (await detailed.input_starts([key], SHOWN + 1)).get(key)) is not None:
-                found.input = start[:SHOWN]
-                found.input_is_cut = len(start) > SHOWN
+            view.input = details.input
+            view.history = details.history
+            if (
+                not whole_input
+                and (start := (await detailed.input_starts([key], MAX_SHOWN_CHARS + 1)).get(key)) is not None
+            ):
+                view.input = start[:MAX_SHOWN_CHARS]
+                view.input_is_cut = len(start) > MAX_SHOWN_CHARS
     if job.members:
         members = await ledger.members(id)
-        first = heapq.nsmallest(_LISTED, members, key=lambda one: (_URGENCY.get(members[one], 1), len(one), one))
-        found.listed = {one: members[one] for one in first}
-    return found
+        listed_keys = heapq.nsmallest(
+            _MAX_LISTED_MEMBERS,
+            members,
+            key=lambda member: (_LISTING_ORDER.get(members[member], 1), len(member), member),
+        )
+        view.listed = {member: members[member] for member in listed_keys}
+    return view
 
 
-async def look_up_run(connection: Connection, id: str) -> Found | None:
-    """Like `look_up`, but a firing of a periodic task leads to the task that it has enqueued."""
-    found = await look_up(connection, id)
-    if found is None or found.enqueued is None:
-        return found
-    return await look_up(connection, found.enqueued.id)
+async def look_up_job_or_task(connection: Connection, id: str) -> JobView | None:
+    """Like `look_up_job`, but a firing of a periodic task leads to the task that it has enqueued."""
+    view = await look_up_job(connection, id)
+    if view is None or view.enqueued is None:
+        return view
+    return await look_up_job(connection, view.enqueued.id)

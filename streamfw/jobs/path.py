@@ -1,4 +1,8 @@
-"""What jobs need from the code that publishes. That code lies in a higher layer, and calls `Sender` in turn."""
+"""The protocol through which jobs publish their messages.
+
+The engine's publishing code calls `JobSender`, which in turn must publish. That code lies in a higher layer, so this
+package cannot import it.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +13,13 @@ from streamfw.broker import UnitOfWork
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 from streamfw.outbox.ownership import Origin
-from streamfw.outbox.waiting import Waiting
+from streamfw.outbox.waiting import WaitingMessages
 from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.publish_options import PublishOptions
 
 
 class JobPath(Protocol):
-    """The way on which the messages of jobs reach one broker. The engine's `PublishPath` implements it."""
+    """The route by which the messages of jobs reach one broker. The engine's `PublishPath` implements it."""
 
     @property
     def broker(self) -> str:
@@ -26,7 +30,7 @@ class JobPath(Protocol):
         """The name of the app and the address of the broker."""
 
     @property
-    def waiting(self) -> Waiting | None:
+    def waiting(self) -> WaitingMessages | None:
         """The broker's delayed and unique messages, if the app's store keeps them."""
 
     @property
@@ -39,7 +43,9 @@ class JobPath(Protocol):
 
     @property
     def note_publish(self) -> Callable[[str, object, UnitOfWork | None], None]:
-        """Takes a name, the value of ``using=`` and its transaction, and warns if such a publish is an escape."""
+        """Takes a name, the value of ``using=`` and its transaction, and warns if the publish escapes the transaction
+        around it.
+        """
 
     @property
     def check(self) -> Callable[[Outgoing], None]:

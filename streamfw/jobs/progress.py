@@ -8,7 +8,7 @@ from typing import Final
 from streamfw.codec import JsonCodec
 from streamfw.util import handler_process
 
-MOST_BYTES: Final = 4096
+MAX_PROGRESS_BYTES: Final = 4096
 
 
 class Progress:
@@ -29,11 +29,13 @@ class Progress:
     def report(self, value: object) -> None:
         """Make `value` the job's `Job.progress`. The call does not wait for the store, which gets the latest value
         four times per second. Raises `TypeError` if it is no JSON value, and `ValueError` above 4,096 bytes."""
-        reported = JsonCodec().encode([value])[1:-1]
-        if len(reported) > MOST_BYTES:
-            raise ValueError(f"progress of {len(reported)} bytes: at most {MOST_BYTES} are stored; report a summary")
-        if reported != self.reported and handler_process.PARENT is not None:
-            handler_process.PARENT(_report_in_parent, self.id, reported)
+        reported = JsonCodec().encode([value])[1:-1]  # in a list, so that bytes are encoded as a JSON value too
+        if len(reported) > MAX_PROGRESS_BYTES:
+            raise ValueError(
+                f"progress of {len(reported)} bytes: at most {MAX_PROGRESS_BYTES} are stored; report a summary"
+            )
+        if reported != self.reported and handler_process.CALL_PARENT is not None:
+            handler_process.CALL_PARENT(_report_in_parent, self.id, reported)
         self.reported = reported
 
 
@@ -41,5 +43,6 @@ PROGRESS: Final[ContextVar[Progress]] = ContextVar("streamfw_progress")
 
 
 async def _report_in_parent(app: object, id: str, reported: bytes) -> None:
+    """Set the progress that a handler in a child process has reported. This runs in the parent process."""
     if (current := PROGRESS.get(None)) is not None and current.id == id:  # a thread may have outlived its handler
         current.reported = reported

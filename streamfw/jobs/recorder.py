@@ -1,11 +1,13 @@
-"""The records of one subscriber: reads them before its handler, and notes how its messages end.
+"""The job records of one subscriber: reads them before the handler runs, and records how each message ends.
 
 Theory of operation
-    One read serves the workers that wait and the next ready messages, for `Records.read_ahead` seconds. A cancellation
-    returns only after that time, so no handler begins after it.
+    One read serves the workers that wait and the next ready messages, and stays valid for `Records.read_ahead` seconds.
+    A cancellation returns only after that time, so no handler starts after it.
 
-    A message whose job has ended gets the same outcome again, without its handler. A dead letter carries the next
-    *round* in a header, which tells a requeued message from a repeated delivery.
+    A message whose job has ended gets the same outcome again, without its handler. A job starts a new *round* when its
+    dead letter is requeued. The dead letter carries the number of that round in a header, which distinguishes a
+    requeued message from a repeated delivery. A *copy* is a second delivery of a job that this process is still
+    handling.
 
 A firing, a request, a forwarded message, and a message from a program without `Jobs` get their record only here. In an
 own table, a job that has failed for the last time runs once more if its process is killed before the row is marked as
@@ -32,10 +34,10 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.component import Component, UsingSubscriber
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.jobs import OPEN, Record
 from streamfw.errors import ArgumentError, BrokerError, Unsupported
-from streamfw.message import JOB, REPLY_TO, Message, MessageBatch
+from streamfw.message import JOB_HEADER, REPLY_TO, Message, MessageBatch
 from streamfw.outcome import (
     ACK,
     SETTLED,
@@ -56,231 +58,261 @@ from streamfw.vocabulary.dropped_outcomes import stores_result
 from streamfw.vocabulary.middleware import Call, Next
 
 from . import history
-from .keeper import Attempt, Keeper
-from .keys import key_of, run_key
-from .kinds import GONE, LETTER, NOT_STORED, JobRecord, Report
+from .keeper import Attempt, JobMonitor
+from .keys import key_of, report_key
+from .kinds import DEAD_LETTERED, MESSAGE_GONE, NOT_STORED, JobRecord, Report
 from .progress import PROGRESS, Progress
 
 logger = logging.getLogger("streamfw")
-ROUND: Final = "streamfw-job-round"
-MOST_BYTES: Final = 1024 * 1024  # of a result
-_AHEAD: Final = 500  # ready messages of one read, at most
-_TURN: Final = 5.0  # seconds for which a copy waits for the outcome of a message that was handled
+ROUND_HEADER: Final = "streamfw-job-round"
+MAX_RESULT_BYTES: Final = 1024 * 1024
+_MAX_READ_AHEAD: Final = 500  # ready messages whose records one read includes
+_COPY_WAIT_SECONDS: Final = 5.0  # for how long a copy waits for the outcome of a message whose handler has returned
 _JSON: Final = JsonCodec()
-_FOREIGN: Final = (
+_FOREIGN_ID_WARNING: Final = (
     "%s: message %s is handled without a record, because its id is that of a job of %r in group %r: give each job its "
     "own id, and let only one group of a name have Jobs"
 )
-_NO_RESULT: Final = "%s: firing %s has the result None: %s"
-_SENT: Final = "%s: job %s is done, and its result was passed on, but %s"
-_REUSED: Final = "%s: message %s is not handled, because a job with its id was %s before: give each job its own id"
+_NO_RESULT_WARNING: Final = "%s: firing %s has the result None: %s"
+_UNSTORED_RESULT_WARNING: Final = "%s: job %s is done, and its result was passed on, but %s"
+_REUSED_ID_WARNING: Final = (
+    "%s: message %s is not handled, because a job with its id was %s before: give each job its own id"
+)
 
 
 class Cancelled(Drop):
     """The job was cancelled."""
 
 
-class _Read(Struct, gc=False):
-    """A read of one id, valid `until` a monotonic time. `record`: the job or set with this id. `report`: that of its
-    handler, if a history is kept."""
+class _CachedRead(Struct, gc=False):
+    """What the store has returned for one id, valid until a monotonic time.
 
-    until: float
+    `record`: the job or set with this id. `report`: the report of its handler, if a history is kept.
+    """
+
+    valid_until: float
     record: Record | None = None
     report: Report | None = None
 
 
-_UNREAD: Final = _Read(until=0.0)
+_NOT_READ: Final = _CachedRead(valid_until=0.0)
 
 
 class _Lookup(Struct, gc=False):
-    """One read for each job of a call. `busy`: the keys that must wait for a copy. `began`: a monotonic time."""
+    """One read for each job of a call.
 
-    reads: Sequence[_Read]
-    busy: Collection[str]
-    began: float
+    `busy_keys`: the keys that must wait for a copy. `started_at`: the monotonic time at which the lookup started.
+    """
+
+    reads: Sequence[_CachedRead]
+    busy_keys: Collection[str]
+    started_at: float
 
 
 def job_name(name: str, source: object, names: Collection[str]) -> str:
-    """Return the name under which a subscriber's jobs are published. Another name may lead to its source."""
+    """Return the name under which a subscriber's jobs are published.
+
+    That may be another of the `names` of `Jobs`, if the broker routes it to the subscriber's source.
+    """
     if name not in names and isinstance(source, Routed):
         with suppress(ValueError, Unsupported):  # the broker reports wrong bindings
-            return next((one for one in sorted(names) if source.route(one) is not None), name)
+            return next((candidate for candidate in sorted(names) if source.route(candidate) is not None), name)
     return name
 
 
 class JobRecorder:
-    """Implements `Recorder`. `eager`: a success is stored before its handler's call returns,
-    because an inbox marks the message then. `publishes`: the subscriber publishes the results of its handler."""
+    """Keeps the job records of one subscriber. It wraps the handler's call, and implements the pump's
+    `OutcomeRecorder`.
 
-    ready: Iterable[Delivery] = ()
+    - `eager`: a success is stored before its handler's call returns, because an inbox marks the message then.
+    - `publishes`: the subscriber publishes the results of its handler.
+    """
 
-    def __init__(self, keeper: Keeper, using: UsingSubscriber, eager: bool, publishes: bool = False) -> None:
-        self._publishes = publishes
-        self._keeper = keeper
+    ready: Iterable[Delivery] = ()  # the fetched messages that wait for a worker; the pump sets it
+
+    def __init__(self, monitor: JobMonitor, using: UsingSubscriber, eager: bool, publishes: bool = False) -> None:
+        self._publishes_results = publishes
+        self._monitor = monitor
         self._where = using.where
-        self._eager = eager
-        self._components = [one for one in using.middleware if isinstance(one, Component)]
+        self._is_eager = eager
+        self._components = [middleware for middleware in using.middleware if isinstance(middleware, Component)]
         subscription = using.subscription
-        self._name = job_name(subscription.name, subscription.source, keeper.sender.names)
+        self._name = job_name(subscription.name, subscription.source, monitor.sender.names)
         self._group = one_line(subscription.group)
-        self._rows = isinstance(subscription.source, QueueTable)
-        self._detailed = keeper.sender.detailed
-        self._attempts: dict[int, Attempt] = {}
-        self._known: dict[str, _Read] = {}
-        self._count_until = 0.0
-        self._used = 0
-        self._used_before = 0
-        self._warned = set[str]()
+        self._is_own_table = isinstance(subscription.source, QueueTable)
+        self._keeps_details = monitor.sender.detailed
+        self._attempts: dict[int, Attempt] = {}  # by the `id` of their delivery, until its outcome is recorded
+        self._cached_reads: dict[str, _CachedRead] = {}  # records that were read ahead, by key
+        # The monotonic time at which the current period ends. A period lasts as long as a read is valid.
+        self._period_ends_at = 0.0
+        self._used_in_period = 0  # the number of records that handlers have needed in this period
+        self._used_in_last_period = 0  # the same for the period before
+        self._warned = set[str]()  # the texts of the warnings that were logged
         self._read = Combined(self._read_ahead)
-        self._by_hand = self._name in keeper.by_hand
-        self._key = _key_if_marked if self._by_hand else _key
-        if not self._by_hand:
-            keeper.handled.add(self._name)
-            keeper.sets.unrecorded.discard(self._name)
+        # A schedule whose firings are jobs only if `App.fire` has made them.
+        self._is_manual_only = self._name in monitor.manual_only_schedules
+        self._job_key = _job_key_if_marked if self._is_manual_only else _job_key
+        if not self._is_manual_only:
+            monitor.handled_names.add(self._name)
+            monitor.sets.unrecorded_names.discard(self._name)
 
     # -- before and around the handler
 
     def around(self, call: Call) -> Call:
-        """Return `call` for the messages whose jobs are open. It can be cancelled."""
+        """Wrap `call`, so that it gets only the messages whose jobs are open, and can be cancelled with its job."""
 
         async def call_recorded(message: Any) -> Any:
-            batch = isinstance(message, MessageBatch)
-            slot = SLOT.get()
-            deliveries: Sequence[Delivery] = message.messages if batch else (message,)
+            is_batch = isinstance(message, MessageBatch)
+            worker = CURRENT_WORKER.get()
+            deliveries: Sequence[Delivery] = message.messages if is_batch else (message,)
             progress = Progress(deliveries[0].message_id)
             attempts: list[Attempt] = []
             try:
-                instead = await self._admit(deliveries, slot, progress, attempts)
+                outcomes = await self._admit(deliveries, worker, progress, attempts)
             except BrokerError as error:
                 return NotBegun(error)
-            if instead or (slot.deadline and slot.waited_too_long()):
-                return _without_call(deliveries, instead) if batch else instead.get(id(message), NotYet(0.0))
-            for one in attempts:
-                self._attempts[id(one.delivery)] = one
-                self._keeper.attempts[one.record.key] = one
-            if batch:
+            if outcomes or (worker.deadline and worker.is_past_deadline()):
+                return _uncalled_batch(deliveries, outcomes) if is_batch else outcomes.get(id(message), NotYet(0.0))
+            for attempt in attempts:
+                self._attempts[id(attempt.delivery)] = attempt
+                self._monitor.attempts[attempt.record.key] = attempt
+            if is_batch:
                 _mark_copies(attempts)
             token = PROGRESS.set(progress)
-            details_token = history.CURRENT.set(attempts[0].details) if self._detailed and attempts else None
+            details_token = (
+                history.CURRENT_DETAILS.set(attempts[0].details) if self._keeps_details and attempts else None
+            )
             try:
                 return await call(message)
             except (Exception, asyncio.CancelledError) as error:
                 if not progress.cancelled or keeps_writes(message, error):
                     raise
-                instead = {id(one.delivery): Cancelled() for one in attempts if one.cancelled is not None}
-                return _without_call(deliveries, instead) if batch else Cancelled()
+                outcomes = {id(attempt.delivery): Cancelled() for attempt in attempts if attempt.cancelled is not None}
+                return _uncalled_batch(deliveries, outcomes) if is_batch else Cancelled()
             finally:
                 PROGRESS.reset(token)
                 if details_token is not None:
-                    history.CURRENT.reset(details_token)
-                for one in attempts:
-                    one.returned = slot.clock()
+                    history.CURRENT_DETAILS.reset(details_token)
+                for attempt in attempts:
+                    attempt.returned = worker.clock()
 
         return call_recorded
 
     def before_limits(self, call: Call) -> Call:
-        """Return `call` without the messages whose jobs have ended, so that they use up no limit."""
+        """Wrap `call`, so that messages whose jobs have ended do not reach it, and use up no limit."""
 
         async def call_if_open(message: Any) -> Any:
-            batch = isinstance(message, MessageBatch)
-            deliveries: Sequence[Delivery] = message.messages if batch else (message,)
+            is_batch = isinstance(message, MessageBatch)
+            deliveries: Sequence[Delivery] = message.messages if is_batch else (message,)
             try:
-                instead = await self._admit(deliveries, SLOT.get(), None, [])
+                outcomes = await self._admit(deliveries, CURRENT_WORKER.get(), None, [])
             except BrokerError as error:
                 return NotBegun(error)
-            if instead:
-                return _without_call(deliveries, instead) if batch else instead[id(message)]
+            if outcomes:
+                return _uncalled_batch(deliveries, outcomes) if is_batch else outcomes[id(message)]
             return await call(message)
 
         return call_if_open
 
     async def _admit(
-        self, deliveries: Sequence[Delivery], slot: Slot, progress: Progress | None, attempts: list[Attempt]
+        self, deliveries: Sequence[Delivery], worker: WorkerState, progress: Progress | None, attempts: list[Attempt]
     ) -> dict[int, Outcome]:
-        """Fill `attempts`, and return the outcomes of the messages that the handler must not get. Without
-        `progress`, the records stay known for the next call."""
-        jobs = [(one, key) for one in deliveries if (key := self._key(one)) is not None]
-        self._used += len(jobs)
-        lookup = await self._look_up(jobs, slot)
+        """Decide which messages the handler may get, and append an `Attempt` for each of their jobs to `attempts`.
 
-        instead: dict[int, Outcome] = {}
-        started = self._keeper.clock.now()
+        Return the outcomes of the messages that the handler must not get, by the `id` of their delivery. Without
+        `progress` this is only the check before the limits: no attempt is added, and the reads stay cached for the next
+        call.
+        """
+        jobs = [(delivery, key) for delivery in deliveries if (key := self._job_key(delivery)) is not None]
+        self._used_in_period += len(jobs)
+        lookup = await self._look_up_records(jobs, worker)
+
+        outcomes: dict[int, Outcome] = {}
+        started = self._monitor.clock.now()
         for (delivery, key), read in zip(jobs, lookup.reads, strict=True):
-            if delivery.lost or key in lookup.busy:
-                instead[id(delivery)] = NotYet(0.05)
+            if delivery.lost or key in lookup.busy_keys:
+                outcomes[id(delivery)] = NotYet(0.05)
                 continue
-            if progress is None and lookup.began < read.until:
-                self._known[key] = read
+            if progress is None and lookup.started_at < read.valid_until:
+                self._cached_reads[key] = read
 
-            old = read.record
-            if old is not None and self._is_foreign(old):  # the handler gets the message, without a record
-                self._warn_once(_FOREIGN, delivery, old.name, old.owner)
+            stored = read.record
+            if stored is not None and self._is_foreign(stored):  # the handler gets the message, without a record
+                self._warn_once(_FOREIGN_ID_WARNING, delivery, stored.name, stored.owner)
                 continue
 
-            new = JobRecord(key, self._name, "retrying", 0, self._group, _attempt(delivery), started=started)
-            new.round = self._round_of(delivery, key, old)
-            runs = self._runs_with(new, old, read.report) if self._detailed else None
-            if old is not None and old.state not in OPEN:
-                if not _is_requeued(new, old):
-                    instead[id(delivery)] = self._repeat_end(delivery, old)
+            record = JobRecord(key, self._name, "retrying", 0, self._group, _attempt_number(delivery), started=started)
+            record.round = self._round_of(delivery, key, stored)
+            runs = self._history_with_new_run(record, stored, read.report) if self._keeps_details else None
+            if stored is not None and stored.state not in OPEN:
+                if not _is_requeued(record, stored):
+                    outcomes[id(delivery)] = self._outcome_of_ended_job(delivery, stored)
                     continue
-                await self._reopen(new, runs)
+                await self._reopen(record, runs)
 
             if progress is not None:
-                if self._detailed:
-                    _add_details(new, old, delivery, started)
-                attempts.append(Attempt(delivery, new, slot, progress, known=old is not None, runs=runs))
-        return instead
+                if self._keeps_details:
+                    _add_details(record, stored, delivery, started)
+                attempts.append(Attempt(delivery, record, worker, progress, known=stored is not None, runs=runs))
+        return outcomes
 
-    async def _look_up(self, jobs: Sequence[tuple[Delivery, str]], slot: Slot) -> _Lookup:
+    async def _look_up_records(self, jobs: Sequence[tuple[Delivery, str]], worker: WorkerState) -> _Lookup:
         """Take the records that were read ahead. If one is missing or stale, read them all."""
-        if self._detailed and any(self._lacks_attempt(key) for _, key in jobs):
-            slot.wait()
-            await self._keeper.flush()
-            slot.begin(in_thread=False)
+        if self._keeps_details and any(self._has_unstored_attempt(key) for _, key in jobs):
+            worker.stop_clock()
+            await self._monitor.flush()
+            worker.start_clock(in_thread=False)
 
-        busy = [key for delivery, key in jobs if self._is_busy(key, delivery)]
+        busy_keys = [key for delivery, key in jobs if self._is_busy(key, delivery)]
         now = time.monotonic()
-        reads: Sequence[_Read] = [self._known.pop(key, _UNREAD) for _, key in jobs]
-        any_may_begin = len(busy) < len(jobs)
-        if any_may_begin and min([read.until for read in reads]) <= now:
-            slot.wait()
+        reads: Sequence[_CachedRead] = [self._cached_reads.pop(key, _NOT_READ) for _, key in jobs]
+        any_may_start = len(busy_keys) < len(jobs)
+        if any_may_start and min([read.valid_until for read in reads]) <= now:
+            worker.stop_clock()
             reads = await self._read([key for _, key in jobs])
-            slot.begin(in_thread=False)
-            busy += [key for delivery, key in jobs if self._is_busy(key, delivery)]  # a copy may have begun meanwhile
-        return _Lookup(reads, busy, now)
+            worker.start_clock(in_thread=False)
+            # A copy may have started meanwhile.
+            busy_keys += [key for delivery, key in jobs if self._is_busy(key, delivery)]
+        return _Lookup(reads, busy_keys, now)
 
-    def _round_of(self, delivery: Delivery, key: str, old: Record | None) -> int:
+    def _round_of(self, delivery: Delivery, key: str, stored: Record | None) -> int:
         """Return the round that a delivery belongs to. An open job stays in its round."""
-        if old is not None:
-            if old.state in OPEN:
-                return old.round
-            if self._rows and old.state in ("dead", "expired"):  # a requeued row has no round
-                return old.round + 1
-        return _round(delivery, key)
+        if stored is not None:
+            if stored.state in OPEN:
+                return stored.round
+            if self._is_own_table and stored.state in ("dead", "expired"):  # a requeued row has no header with a round
+                return stored.round + 1
+        return _round_in_headers(delivery, key)
 
-    async def _reopen(self, new: JobRecord, runs: list[history.Run] | None) -> None:
+    async def _reopen(self, record: JobRecord, runs: list[history.Run] | None) -> None:
         """Store a requeued job as open again, with the history before this attempt."""
-        earlier = None if runs is None else history.encoded(runs[:-1])
-        await self._keeper.ledger.records.put([replace(new, keep=self._keeper.sender.keep_open, history=earlier)])
+        earlier_runs = None if runs is None else history.encode_history(runs[:-1])
+        await self._monitor.ledger.records.put(
+            [replace(record, keep=self._monitor.sender.keep_open, history=earlier_runs)]
+        )
 
-    def _repeat_end(self, delivery: Delivery, ended: Record) -> Outcome:
-        """Return the outcome for a message whose job has ended, and tell the components of a success."""
-        expects_message = (ended.keep or math.inf) > self._keeper.sender.keep  # such a cancellation is kept for longer
+    def _outcome_of_ended_job(self, delivery: Delivery, ended: Record) -> Outcome:
+        """Return the outcome for a message whose job has ended, and notify the components of a success.
+
+        Warn if the message is newer than that end, because then its id was used twice.
+        """
+        expects_message = (ended.keep or math.inf) > self._monitor.sender.keep  # such a cancellation is kept for longer
         if delivery.timestamp > ended.changed and not expects_message:
-            self._warn_once(_REUSED, delivery, ended.state)
+            self._warn_once(_REUSED_ID_WARNING, delivery, ended.state)
         if ended.state == "done":
             for component in self._components:
                 component.message_ended(delivery, ACK)
-        return _repeated(ended)
+        return _repeated_outcome(ended)
 
-    def _runs_with(self, new: JobRecord, old: Record | None, report: Report | None) -> list[history.Run]:
-        run = history.begun(new)
-        return [*history.runs_of(old, report, runs_on=False, before=run), run]
+    def _history_with_new_run(
+        self, record: JobRecord, stored: Record | None, report: Report | None
+    ) -> list[history.Run]:
+        run = history.new_run(record)
+        return [*history.runs_of(stored, report, is_alive=False, starting=run), run]
 
-    def _lacks_attempt(self, key: str) -> bool:
+    def _has_unstored_attempt(self, key: str) -> bool:
         """Return whether the stored history of an open job lacks an attempt that has ended in this process."""
-        return key in self._keeper.pending and self._keeper.pending[key].state in OPEN
+        return key in self._monitor.pending and self._monitor.pending[key].state in OPEN
 
     def _warn_once(self, text: str, delivery: Delivery, *values: str) -> None:
         if text not in self._warned:
@@ -288,7 +320,7 @@ class JobRecorder:
             logger.warning(text, self._where, one_line(delivery.message_id), *values)
 
     def _is_foreign(self, record: Record) -> bool:
-        """Return whether a record is of another name, or was ended by another group."""
+        """Return whether a record belongs to a job of another queue, or was ended by another group."""
         if record.name != self._name:
             return True
         if record.state in OPEN or record.state == "cancelled":
@@ -297,49 +329,56 @@ class JobRecorder:
 
     def _is_busy(self, key: str, delivery: Delivery | None = None) -> bool:
         """Return whether this process handles a copy of a message, or has not stored its end yet."""
-        if (other := self._keeper.attempts.get(key)) is not None and other.delivery is not delivery:
-            return other.returned is None or other.slot.clock() - other.returned < _TURN
-        return key in self._keeper.pending and self._keeper.pending[key].state not in OPEN
+        if (other := self._monitor.attempts.get(key)) is not None and other.delivery is not delivery:
+            return other.returned is None or other.slot.clock() - other.returned < _COPY_WAIT_SECONDS
+        return key in self._monitor.pending and self._monitor.pending[key].state not in OPEN
 
-    async def _read_ahead(self, keys: Sequence[str]) -> list[_Read]:
-        """Return the reads of these keys. If the store is asked, also read those of the next ready messages."""
-        began = time.monotonic()
-        until = began + self._keeper.ledger.records.read_ahead
-        if began >= self._count_until:
-            self._count_until = until
-            self._used_before = self._used
-            self._used = 0
+    async def _read_ahead(self, keys: Sequence[str]) -> list[_CachedRead]:
+        """Return the reads of these keys. If that needs a query, also read those of the next ready messages."""
+        now = time.monotonic()
+        valid_until = now + self._monitor.ledger.records.read_ahead
+        if now >= self._period_ends_at:
+            self._period_ends_at = valid_until
+            self._used_in_last_period = self._used_in_period
+            self._used_in_period = 0
 
-        known = {key: read for key, read in self._known.items() if began < read.until}
-        if missing := {key for key in keys if key not in known}:
-            fresh = await self._read_from_store(missing.union(self._keys_ahead(known)), until)
-            known = {key: known[key] for key in known.keys() & {*self._known, *keys}}  # others were used meanwhile
-            known |= fresh
-        answers = [known[key] for key in keys]
-        self._known = {key: known[key] for key in known.keys() - keys if not self._is_busy(key)}
-        return answers
+        valid_reads = {key: read for key, read in self._cached_reads.items() if now < read.valid_until}
+        if missing := {key for key in keys if key not in valid_reads}:
+            fresh = await self._read_from_store(missing.union(self._keys_to_read_ahead(valid_reads)), valid_until)
+            # Others were used meanwhile.
+            valid_reads = {key: valid_reads[key] for key in valid_reads.keys() & {*self._cached_reads, *keys}}
+            valid_reads |= fresh
+        reads = [valid_reads[key] for key in keys]
+        self._cached_reads = {key: valid_reads[key] for key in valid_reads.keys() - keys if not self._is_busy(key)}
+        return reads
 
-    def _keys_ahead(self, known: Collection[str]) -> list[str]:
+    def _keys_to_read_ahead(self, cached_keys: Collection[str]) -> list[str]:
         """Return the keys to read ahead: twice as many as the handlers have lately used in the time that a read lasts.
         Leave out the records that this process is about to change."""
-        if not self._keeper.ledger.records.read_ahead:
+        if not self._monitor.ledger.records.read_ahead:
             return []
-        count = min(_AHEAD, 2 * max(self._used, self._used_before) + 8)
-        unread = {key for key in map(self._key, islice(self.ready, count)) if key is not None and key not in known}
+        count = min(_MAX_READ_AHEAD, 2 * max(self._used_in_period, self._used_in_last_period) + 8)
+        unread = {
+            key for key in map(self._job_key, islice(self.ready, count)) if key is not None and key not in cached_keys
+        }
         idle = [key for key in unread if not self._is_busy(key)]
-        if self._detailed:
-            return [key for key in idle if not self._lacks_attempt(key)]
+        if self._keeps_details:
+            return [key for key in idle if not self._has_unstored_attempt(key)]
         return idle
 
-    async def _read_from_store(self, keys: Collection[str], until: float) -> dict[str, _Read]:
-        run_keys = [run_key(key) for key in keys] if self._detailed else []
-        asked = self._keeper.clock.ticks()
-        rows = await self._keeper.ledger.records.read([*keys, *run_keys])
+    async def _read_from_store(self, keys: Collection[str], valid_until: float) -> dict[str, _CachedRead]:
+        """Read these keys, with their reports if histories are kept.
+
+        The result also corrects the estimate of the store's time.
+        """
+        run_keys = [report_key(key) for key in keys] if self._keeps_details else []
+        asked_at = self._monitor.clock.loop_time()
+        rows = await self._monitor.ledger.records.read([*keys, *run_keys])
         if rows:
-            self._keeper.clock.note(rows[0].changed + rows[0].age, asked)
-        found = {row.key: row for row in rows}
-        reports = Report.among(found.values()) if run_keys else {}
-        return {key: _Read(until, found.get(key), reports.get(key) if reports else None) for key in keys}
+            self._monitor.clock.record(rows[0].changed + rows[0].age, asked_at)
+        by_key = {row.key: row for row in rows}
+        reports = Report.among(by_key.values()) if run_keys else {}
+        return {key: _CachedRead(valid_until, by_key.get(key), reports.get(key) if reports else None) for key in keys}
 
     # -- as middleware
 
@@ -349,57 +388,69 @@ class JobRecorder:
         attempt = self._attempts.get(id(message))
         if attempt is None:
             return await call_next(message)
-        attempt.record.value = None  # of an earlier call
+        attempt.record.value = None  # drop the result of an earlier call
         result = await call_next(message)
         if result is not None and is_value(result):
-            self._put_result(attempt.record, result, attempt.delivery)
+            self._set_result(attempt.record, result, attempt.delivery)
         return result
 
     async def store_success(self, message: Any, call_next: Next) -> object:
-        """Store the end in a transaction of the store, or before the mark of an inbox. This is the outermost
-        middleware, so only the commit can still change the verdict."""
+        """Store that the job is done, in the handler's transaction if that is in the store, or before the mark of an
+        inbox.
+
+        This is the outermost middleware, so only the commit can still change the verdict.
+        """
         try:
             result = await call_next(message)
         except MAY_SUCCEED as raised:
             result = raised
-        batch = isinstance(message, MessageBatch)
-        attempts = [one for one in map(self._attempts.get, map(id, messages_of(message))) if one is not None]
-        if not attempts or SLOT.get().phase == "refused" or not keeps_writes(message, result):
+        is_batch = isinstance(message, MessageBatch)
+        attempts = [
+            attempt for attempt in map(self._attempts.get, map(id, messages_of(message))) if attempt is not None
+        ]
+        if not attempts or CURRENT_WORKER.get().phase == "refused" or not keeps_writes(message, result):
             return result
-        if message.unit is not None and (records := self._keeper.sender.joined()) is not None:
-            ends = {one.record.key: self._ended(one, ACK) for one in attempts}
-            written = await records.put(list(ends.values()))
-            if len(written) < len(ends):  # cancelled meanwhile, or done by a copy: roll back, and read again
+        if message.unit is not None and (records := self._monitor.sender.joined_records()) is not None:
+            done_records = {attempt.record.key: self._record_after(attempt, ACK) for attempt in attempts}
+            written = await records.put(list(done_records.values()))
+            if len(written) < len(done_records):  # cancelled meanwhile, or done by a copy: roll back, and read again
                 return NotYet(0.0)
-            await add_step(partial(self._committed, attempts, set(written.values())))
+            await add_step(partial(self._after_commit, attempts, set(written.values())))
         elif message.unit is not None:
             await add_step(partial(_overrule_cancellations, attempts))
-        elif self._eager and not batch:
+        elif self._is_eager and not is_batch:
             await self._store_at_once(attempts[0])
         return result
 
-    def _put_result(self, record: JobRecord, result: object, delivery: Delivery) -> None:
+    def _set_result(self, record: JobRecord, result: object, delivery: Delivery) -> None:
+        """Encode a result into the record.
+
+        If it cannot be stored, raise `DeadLetter`, or only warn where that would do harm.
+        """
         try:
-            record.value = _encoded(result)
+            record.value = _encode_result(result)
         except DeadLetter as refusal:
-            if self._by_hand:  # it must not fail only when it is fired by hand
-                self._warn_once(_NO_RESULT, delivery, refusal.reason)
-            elif self._publishes or _asks_for_reply(delivery):  # others have the result, and a requeue would repeat it
+            if self._is_manual_only:  # a schedule must not fail only when it is fired by hand
+                self._warn_once(_NO_RESULT_WARNING, delivery, refusal.reason)
+            # Others have the result, and a requeue would repeat it.
+            elif self._publishes_results or _asks_for_reply(delivery):
                 record.error = one_line(f"{NOT_STORED}{refusal.reason}"[:1024])
-                self._warn_once(_SENT, delivery, record.error)
+                self._warn_once(_UNSTORED_RESULT_WARNING, delivery, record.error)
             else:
                 raise
 
-    async def _committed(self, attempts: Sequence[Attempt], tags: set[str | None]) -> None:
-        for one in attempts:
-            one.stored = True
-        await self._keeper.check_sets(tags)
+    async def _after_commit(self, attempts: Sequence[Attempt], tags: set[str | None]) -> None:
+        """Mark these attempts as stored, and send the final messages of the sets that they complete."""
+        for attempt in attempts:
+            attempt.stored = True
+        await self._monitor.check_sets(tags)
 
     async def _store_at_once(self, attempt: Attempt) -> None:
-        self._keeper.pending[attempt.record.key] = self._ended(attempt, ACK)
+        """Store that a job is done. After a transient error, try again every second."""
+        self._monitor.pending[attempt.record.key] = self._record_after(attempt, ACK)
         while not attempt.stored:
             try:
-                await self._keeper.flush()
+                await self._monitor.flush()
                 attempt.stored = True
             except BrokerError as error:
                 if not error.transient:
@@ -408,70 +459,84 @@ class JobRecorder:
 
     # -- after the handler
 
-    def told(self, message: Message, error: BaseException | None, outcome: Outcome) -> None:
-        """Put the error of a failed attempt into its history. See `Policy`."""
+    def record_verdict(self, message: Message, error: BaseException | None, outcome: Outcome) -> None:
+        """Put the error of a failed attempt into the job's history. See `Policy`, which reports each verdict."""
         attempt = self._attempts.get(id(message))
-        if attempt is not None and outcome is ACK:  # by a rule
+        if attempt is not None and outcome is ACK:  # a rule has acknowledged the message, so it has no result
             attempt.record.value = None
         elif attempt is not None and attempt.runs is not None and not isinstance(outcome, Release | Cancelled):
-            attempt.runs[-1] = history.failed(attempt.runs[-1], outcome if error is None else error)
+            attempt.runs[-1] = history.with_error(attempt.runs[-1], outcome if error is None else error)
 
-    def note(self, delivery: Delivery, outcome: Outcome) -> Outcome:
-        """See `Recorder.note`."""
-        record = self._noted(delivery, ACK if outcome is SETTLED else outcome)
+    def record(self, delivery: Delivery, outcome: Outcome) -> Outcome:
+        """Add the record for an outcome to the pending ones.
+
+        A dead letter is returned with the header of its next round. See `OutcomeRecorder.record`.
+        """
+        record = self._record_outcome(delivery, ACK if outcome is SETTLED else outcome)
         if record is not None and isinstance(outcome, Retry | Release):
-            self._keeper.flush_soon()
+            self._monitor.flush_soon()
         if record is None or not isinstance(outcome, DeadLetter):
             return outcome
-        return with_details(outcome, {ROUND: record.next_round})
+        return with_details(outcome, {ROUND_HEADER: record.next_round})
 
     async def store(self, settlements: Sequence[Settlement]) -> None:
-        """See `Recorder.store`."""
-        for one in settlements:
-            if one.outcome is ACK:
-                self._noted(one.delivery, ACK)
-        if self._by_hand and not any(one.name == self._name for one in self._keeper.pending.values()):
+        """Add the records of the acknowledged messages, and store all pending records. See `OutcomeRecorder.store`."""
+        for settlement in settlements:
+            if settlement.outcome is ACK:
+                self._record_outcome(settlement.delivery, ACK)
+        if self._is_manual_only and not any(record.name == self._name for record in self._monitor.pending.values()):
             return  # regular firings do not depend on the store
-        await self._keeper.flush()
+        await self._monitor.flush()
 
-    def _noted(self, delivery: Delivery, outcome: Outcome) -> JobRecord | None:
-        """Add the record for an outcome to the pending ones, and return it."""
-        keeper = self._keeper
+    def _record_outcome(self, delivery: Delivery, outcome: Outcome) -> JobRecord | None:
+        """Add the record for an outcome to the pending ones, and return it.
+
+        Return None if the outcome changes no record.
+        """
+        monitor = self._monitor
         if (attempt := self._attempts.pop(id(delivery), None)) is not None:
-            if keeper.attempts.get(attempt.record.key) is attempt:
-                del keeper.attempts[attempt.record.key]
+            if monitor.attempts.get(attempt.record.key) is attempt:
+                del monitor.attempts[attempt.record.key]
             if attempt.reported is not None:
-                stopped = attempt.report("waiting", keeper.sender.keep)
-                keeper.pending[stopped.key] = stopped
+                last_report = attempt.report("waiting", monitor.sender.keep)
+                monitor.pending[last_report.key] = last_report
         if attempt is not None and (attempt.stored or (attempt.is_copy and outcome is ACK)):
             return None
         if isinstance(outcome, Release):
             if attempt is None or attempt.runs is None or isinstance(outcome, NotBegun | NotYet):
                 return None
-            record = self._ended(attempt, outcome)  # a drain has interrupted it, which only the history notes
+            record = self._record_after(attempt, outcome)  # a drain has interrupted it, which only the history shows
         elif attempt is not None:
-            record = self._ended(attempt, outcome)
-        elif (key := self._key(delivery)) is not None:
-            record = JobRecord(key, self._name, "waiting", _round(delivery, key), self._group, _attempt(delivery))
-            self._fill(record, outcome)
+            record = self._record_after(attempt, outcome)
+        elif (key := self._job_key(delivery)) is not None:
+            record = JobRecord(
+                key, self._name, "waiting", _round_in_headers(delivery, key), self._group, _attempt_number(delivery)
+            )
+            self._apply_outcome(record, outcome)
             if record.state in ("cancelled", "expired"):  # before this attempt
                 record.attempt -= 1
         else:
             return None
-        if (earlier := keeper.pending.get(record.key)) is None or earlier.state in OPEN or earlier.round < record.round:
-            keeper.pending[record.key] = record
+        if (
+            (earlier := monitor.pending.get(record.key)) is None
+            or earlier.state in OPEN
+            or earlier.round < record.round
+        ):
+            monitor.pending[record.key] = record
         return record
 
-    def _ended(self, attempt: Attempt, outcome: Outcome) -> JobRecord:
+    def _record_after(self, attempt: Attempt, outcome: Outcome) -> JobRecord:
+        """Return the job's record after an attempt with this outcome."""
         record = replace(attempt.record, progress=attempt.progress.reported)
-        self._fill(record, outcome)
+        self._apply_outcome(record, outcome)
         if attempt.runs is not None:
             counted = outcome.counted if isinstance(outcome, Retry) else not isinstance(outcome, Release)
-            record.history = history.encoded([*attempt.runs[:-1], replace(attempt.runs[-1], counted=counted)])
+            record.history = history.encode_history([*attempt.runs[:-1], replace(attempt.runs[-1], counted=counted)])
         return record
 
-    def _fill(self, record: JobRecord, outcome: Outcome) -> None:
-        sender = self._keeper.sender
+    def _apply_outcome(self, record: JobRecord, outcome: Outcome) -> None:
+        """Set the state, the error, the value and the `keep` of a record by an outcome."""
+        sender = self._monitor.sender
         if outcome is ACK:
             record.state = "done"
             record.keep = sender.keep
@@ -489,74 +554,78 @@ class JobRecorder:
             error = ""
         elif outcome.expired:
             record.state = "expired"
-            record.value = LETTER if isinstance(outcome, DeadLetter) else None
+            record.value = DEAD_LETTERED if isinstance(outcome, DeadLetter) else None
         elif isinstance(outcome, DeadLetter):
             record.state = "dead"
             error = outcome.reason
         elif isinstance(outcome, Cancelled):
             record.state = "cancelled"
-            record.value = GONE
+            record.value = MESSAGE_GONE
         else:
             record.state = "dropped"
         record.error = one_line(error[:1024])
 
 
-def _is_requeued(new: JobRecord, ended: Record) -> bool:
+def _is_requeued(record: JobRecord, ended: Record) -> bool:
     """Return whether a message continues a job after its end. A cancellation holds for all rounds."""
-    return new.round > ended.round and ended.state != "cancelled"
+    return record.round > ended.round and ended.state != "cancelled"
 
 
-def _add_details(new: JobRecord, old: Record | None, delivery: Delivery, started: float) -> None:
-    new.created = started if old is None else old.created
-    if old is None or old.history is None:  # its publisher keeps no details
-        new.input = bytes(delivery.body)
+def _add_details(record: JobRecord, stored: Record | None, delivery: Delivery, started: float) -> None:
+    """Set when the job was created, and its input if the store does not have that yet."""
+    record.created = started if stored is None else stored.created
+    if stored is None or stored.history is None:  # its publisher keeps no details
+        record.input = bytes(delivery.body)
 
 
-def _without_call(deliveries: Sequence[Delivery], instead: dict[int, Outcome]) -> Uncalled:
-    """Return the outcomes of a batch whose other messages come again at once, without using an attempt."""
-    return Uncalled(instead.get(id(one)) or NotYet(0.0) for one in deliveries)
+def _uncalled_batch(deliveries: Sequence[Delivery], outcomes: dict[int, Outcome]) -> Uncalled:
+    """Return the result of a batch whose handler is not called.
+
+    Messages without an entry in `outcomes` come again at once, without using an attempt.
+    """
+    return Uncalled(outcomes.get(id(delivery)) or NotYet(0.0) for delivery in deliveries)
 
 
 def _mark_copies(attempts: Sequence[Attempt]) -> None:
     """Mark the messages that repeat a job within their batch. Middleware such as an inbox leaves a copy out, which
     acknowledges the copy even if the handler fails. So only the first message can tell that the job is done."""
     keys: set[str] = set()
-    for one in attempts:
-        one.is_copy = one.record.key in keys
-        keys.add(one.record.key)
+    for attempt in attempts:
+        attempt.is_copy = attempt.record.key in keys
+        keys.add(attempt.record.key)
 
 
 def _overrule_cancellations(attempts: Sequence[Attempt]) -> None:
     """Let the ends of these jobs replace a cancellation. Their transaction, which is in another database than the
     records, has committed."""
-    for one in attempts:
-        one.record.round += 1
+    for attempt in attempts:
+        attempt.record.round += 1  # a record of a later round replaces any earlier one
 
 
-def _key(delivery: Delivery) -> str | None:
+def _job_key(delivery: Delivery) -> str | None:
     """Return the key of a message, or None if it has no id of its own."""
     if not delivery.message_id or delivery.local_id or delivery.timed_id or delivery.id_is_position():
         return None
     return key_of(delivery.message_id)
 
 
-def _key_if_marked(delivery: Delivery) -> str | None:
-    """Like `_key`, for a firing by `App.fire`."""
-    return _key(delivery) if JOB in delivery.headers else None
+def _job_key_if_marked(delivery: Delivery) -> str | None:
+    """Like `_job_key`, but return None unless `App.fire` has marked the firing as a job."""
+    return _job_key(delivery) if JOB_HEADER in delivery.headers else None
 
 
-def _attempt(delivery: Delivery) -> int:
+def _attempt_number(delivery: Delivery) -> int:
     """Return the attempt within the range of its column. A foreign message can claim any number."""
     return min(delivery.attempt, 2**31 - 1)
 
 
-def _round(delivery: Delivery, key: str) -> int:
-    """Return the round in the headers. It names its job, because a handler may pass its headers on."""
+def _round_in_headers(delivery: Delivery, key: str) -> int:
+    """Return the round in the headers, or 0. The header names its job, because a handler may pass its headers on."""
     try:
-        number, _, job = delivery.headers.get(ROUND, "").partition(" ")
+        number, _, job_key = delivery.headers.get(ROUND_HEADER, "").partition(" ")
     except ArgumentError:
         return 0
-    return int(number) if job == key and number.isascii() and number.isdigit() and len(number) < 9 else 0
+    return int(number) if job_key == key and number.isascii() and number.isdigit() and len(number) < 9 else 0
 
 
 def _asks_for_reply(delivery: Delivery) -> bool:
@@ -566,20 +635,21 @@ def _asks_for_reply(delivery: Delivery) -> bool:
         return False
 
 
-def _repeated(ended: Record) -> Outcome:
+def _repeated_outcome(ended: Record) -> Outcome:
     """Return the outcome for another delivery of a job. The first one's dead letter may never have been made."""
     if ended.state == "dead":
         return DeadLetter(ended.error)
     return ACK if ended.state == "done" else Cancelled() if ended.state == "cancelled" else Drop()
 
 
-def _encoded(result: object) -> bytes:
+def _encode_result(result: object) -> bytes:
+    """Return a result as JSON. Raises `DeadLetter` if it cannot be encoded, or is too large."""
     try:
         value = _JSON.encode(result)
     except Exception as error:
         raise DeadLetter(f"the result of a job is stored as JSON, and this one cannot be encoded: {error}") from error
-    if len(value) > MOST_BYTES:
+    if len(value) > MAX_RESULT_BYTES:
         raise DeadLetter(
-            f"a result of {len(value)} bytes, and at most {MOST_BYTES} are stored: return where it is kept"
+            f"a result of {len(value)} bytes, and at most {MAX_RESULT_BYTES} are stored: return where it is kept"
         )
     return value

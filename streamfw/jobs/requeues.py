@@ -1,4 +1,8 @@
-"""Lets a job with details wait again as soon as its dead letter is requeued, and not only when a worker begins it."""
+"""Marks a job as waiting again as soon as its dead letter is requeued, and not only when a worker starts it.
+
+This applies to jobs with details, whose records keep a history. The command line and the dashboard wrap their dead
+letters with `with_job_reopening`.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +15,28 @@ from streamfw.contracts.administration import DeadLetters
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw.message import Message
-from streamfw.observe.messages import all_of, text_of
+from streamfw.observe.messages import read_dead_letters, text_of
 
-from .history import encoded, runs_of
-from .keys import key_of, run_key
+from .history import encode_history, runs_of
+from .keys import key_of, report_key
 from .kinds import JobRecord, Report
-from .letters import look_up
-from .recorder import ROUND
-from .sending import WAIT
+from .letters import find_dead_letters
+from .recorder import ROUND_HEADER
+from .sending import OPEN_JOB_EXTRA_KEEP
 
 logger = logging.getLogger("streamfw")
-_MOST: Final = 10_000  # letters that are read; the jobs of later ones stay dead until they begin
-_ROWS: Final = 100  # of one read, which has histories
+_MAX_DEAD_LETTERS: Final = 10_000  # that are read; the jobs of later ones stay dead until they start
+_MAX_ROWS_PER_READ: Final = 100  # low, because the rows have histories
 
 
-def reopening(letters: DeadLetters, connection: Connection) -> DeadLetters:
-    """Return the dead letters of a connection, with a `requeue` that also changes the records in that broker."""
-    return _Reopening(letters, connection) if isinstance(connection, JobStore) else letters
+def with_job_reopening(letters: DeadLetters, connection: Connection) -> DeadLetters:
+    """Return the dead letters of a connection, with a `requeue` that also reopens their jobs in that broker."""
+    return _ReopeningDeadLetters(letters, connection) if isinstance(connection, JobStore) else letters
 
 
-class _Reopening(DeadLetters):
+class _ReopeningDeadLetters(DeadLetters):
+    """Passes every call on to other dead letters, and reopens the jobs of those that are requeued."""
+
     def __init__(self, letters: DeadLetters, store: JobStore) -> None:
         self._letters = letters
         self._store = store
@@ -50,51 +56,68 @@ class _Reopening(DeadLetters):
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
         return await self._letters._oldest(limit, is_wanted)
 
-    async def _chosen(self, message_ids: Sequence[str] | None) -> Sequence[Message]:
-        def has_no_jobs(some: Sequence[Message]) -> bool:
-            return not any(ROUND in one.headers for one in some)
+    async def _letters_to_requeue(self, message_ids: Sequence[str] | None) -> Sequence[Message]:
+        """Read the dead letters with these ids, or all of them. Stop early if none of those read belongs to a job."""
+
+        def has_no_jobs(letters: Sequence[Message]) -> bool:
+            return not any(ROUND_HEADER in letter.headers for letter in letters)
 
         if message_ids is None:
-            return await all_of(self._letters, has_no_jobs, most=_MOST)
+            return await read_dead_letters(self._letters, has_no_jobs, max_count=_MAX_DEAD_LETTERS)
         wanted = set(message_ids)
 
-        def is_enough(some: Sequence[Message]) -> bool:
-            return wanted <= {one.message_id for one in some} or has_no_jobs(some)
+        def is_enough(letters: Sequence[Message]) -> bool:
+            return wanted <= {letter.message_id for letter in letters} or has_no_jobs(letters)
 
-        return (await look_up(self._letters, set(map(key_of, wanted)), is_enough, most=_MOST)).letters
+        return (
+            await find_dead_letters(self._letters, set(map(key_of, wanted)), is_enough, max_count=_MAX_DEAD_LETTERS)
+        ).letters
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        chosen = await self._chosen(message_ids)
-        done = await self._letters.requeue(message_ids)
-        if done >= len(chosen):  # otherwise it is unknown which were gone
-            rounds = {key_of(one.message_id): text_of(one, ROUND) for one in chosen if ROUND in one.headers}
+        chosen = await self._letters_to_requeue(message_ids)
+        requeued_count = await self._letters.requeue(message_ids)
+        if requeued_count >= len(chosen):  # otherwise some were gone, and it is unknown which
+            rounds = {
+                key_of(letter.message_id): text_of(letter, ROUND_HEADER)
+                for letter in chosen
+                if ROUND_HEADER in letter.headers
+            }
             try:
-                await reopen(self._store.jobs().detailed(), rounds)
+                await reopen_jobs(self._store.jobs().detailed(), rounds)
             except (BrokerRefused, Unsupported):  # this store has no details
                 pass
             except BrokerError as error:
                 logger.warning("the letters are requeued, but their jobs stay dead until they begin: %s", error)
-        return done
+        return requeued_count
 
 
-async def reopen(records: Records, rounds: dict[str, str]) -> None:
-    """Let the jobs of requeued letters wait. `rounds`: the header of each key's letter. A job that a worker has begun
-    meanwhile is in that round already."""
+async def reopen_jobs(records: Records, rounds: dict[str, str]) -> None:
+    """Mark the jobs of requeued dead letters as waiting.
+
+    `rounds`: for each key, the round header of its dead letter. A job that a worker has started meanwhile is in that
+    round already, and stays as it is.
+    """
     keys = list(rounds)
-    for start in range(0, len(keys), _ROWS):
-        some = keys[start : start + _ROWS]
-        rows = await records.read([*some, *map(run_key, some)])
+    for start in range(0, len(keys), _MAX_ROWS_PER_READ):
+        group = keys[start : start + _MAX_ROWS_PER_READ]
+        rows = await records.read([*group, *map(report_key, group)])
         jobs = JobRecord.among(rows)
         reports = Report.among(rows)
-        ended = [one for one in jobs.values() if one.history and one.state in ("dead", "expired")]
-        theirs = [one for one in ended if rounds[one.key] == one.next_round]
-        if waiting := [_waiting(one, reports.get(one.key)) for one in theirs]:
+        ended = [job for job in jobs.values() if job.history and job.state in ("dead", "expired")]
+        requeued = [job for job in ended if rounds[job.key] == job.next_round]
+        if waiting := [_reopened_record(job, reports.get(job.key)) for job in requeued]:
             await records.put(waiting)
 
 
-def _waiting(dead: JobRecord, report: Report | None) -> JobRecord:
-    """The history is written only if its end told of killed attempts, because a quick worker may have added one."""
-    history = encoded(runs_of(dead, report, runs_on=False))
-    record = JobRecord(dead.key, dead.name, "waiting", dead.round + 1, dead.owner, keep=(dead.keep or 0.0) + WAIT)
+def _reopened_record(dead: JobRecord, report: Report | None) -> JobRecord:
+    """Return the waiting record for the next round of a dead job.
+
+    The history is written only if the report adds attempts of killed processes to it, because a quick worker may have
+    added an attempt meanwhile.
+    """
+    history = encode_history(runs_of(dead, report, is_alive=False))
+    record = JobRecord(
+        dead.key, dead.name, "waiting", dead.round + 1, dead.owner, keep=(dead.keep or 0.0) + OPEN_JOB_EXTRA_KEEP
+    )
     record.history = None if history == dead.history else history
     return record

@@ -58,11 +58,11 @@ from streamfw.util.clock import wall_time
 from .jobs import MemoryRecords
 from .marks import MemoryMarks
 from .source import MemorySource
-from .store import Queue, Store, Stored, as_messages
+from .store import MemoryQueue, MemoryStore, StoredMessage, as_messages
 from .tracked import MemoryTrackedMessages
 from .transaction import MemoryTransaction
 
-_stores: WeakValueDictionary[str, Store] = WeakValueDictionary()
+_named_stores: WeakValueDictionary[str, MemoryStore] = WeakValueDictionary()  # by the name in ``memory://name``
 _ONE_PROCESS = Exemption(
     ("processes share", "free process"),
     "if several apps in the process have the same group, one app works and the others stand by",
@@ -76,9 +76,9 @@ class MemoryBroker(Broker, SimulatedDatabase):
 
     - `max_messages`: how many messages it holds, counting each once per group. If it is full, a publish waits.
     - `max_bytes`: the same limit for the bytes of their bodies and header values.
-    - `publish_timeout`: seconds that a publish waits for room. Then this message and all later ones of the same call
-      fail with `Blocked`, so that a repeated call keeps their order.
-    - `max_body`: the largest body in bytes. Larger ones get the answer `TooLarge`.
+    - `publish_timeout`: seconds that a publish waits for capacity. Then this message and all later ones of the same
+      call fail with `Blocked`, so that a repeated call keeps their order.
+    - `max_body`: the largest body in bytes. Larger ones fail with `TooLarge`.
 
     Groups and messages are kept while the store exists. Raises `ValueError` for an invalid URL or limit.
     """
@@ -86,7 +86,7 @@ class MemoryBroker(Broker, SimulatedDatabase):
     literal_names = True
     process_local = True
     capabilities = Capabilities(
-        routing_keys=True,  # it stands in for RabbitMQ in tests, and in an app that leaves its outbox to another
+        routing_keys=True,  # it replaces RabbitMQ in tests, and in an app that leaves its outbox to another
         settlement="immediate",
         retry=True,
         # asyncio rounds timers up to its clock's resolution, and a busy event loop adds latency.
@@ -125,7 +125,7 @@ class MemoryBroker(Broker, SimulatedDatabase):
         self.max_bytes = max_bytes
         self.max_body = max_body
         self.publish_timeout = publish_timeout
-        self._store = _stores.setdefault(name, Store()) if name else Store()
+        self._store = _named_stores.setdefault(name, MemoryStore()) if name else MemoryStore()
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""
@@ -166,21 +166,25 @@ class MemoryConnection(
     UniqueMessages,
     Connection,
 ):
-    """See `streamfw.broker.Connection`."""
+    """The connection of a `MemoryBroker`.
 
-    def __init__(self, broker: MemoryBroker, store: Store) -> None:
+    It implements `streamfw.broker.Connection` and the optional contracts on one `MemoryStore`.
+    """
+
+    def __init__(self, broker: MemoryBroker, store: MemoryStore) -> None:
         self._broker = broker
         self._store = store
         self._sources: set[MemorySource] = set()
-        self._begun = False
+        self._has_begun = False
         self.closed = False
 
     async def begin(self) -> None:
         """See `Connection.begin`. Raises `BrokerRefused` if another event loop uses the store."""
-        self._store.enter()
-        self._begun = True
+        self._store.add_connection()
+        self._has_begun = True
 
     def require_open(self) -> None:
+        """Raise `BrokerClosed` if the connection was closed."""
         if self.closed:
             raise BrokerClosed("this memory broker's connection was closed")
 
@@ -204,29 +208,29 @@ class MemoryConnection(
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         self.require_open()
-        answers: list[PublishError | None] = []
-        stamp = wall_time()
+        results: list[PublishError | None] = []
+        timestamp = wall_time()
         deadline = asyncio.get_running_loop().time() + self._broker.publish_timeout
-        full = False
+        is_full = False
         store = self._store
         for message in messages:
-            error = self._refuse(message)
+            error = self._permanent_error(message)
             # A broadcast without a listener is accepted and dropped, so that a test app records it.
             if error is None and (message.kept or store.has_groups(message.name)):
-                size = _size(message)
-                if message.unique is not None:  # bounded by its keys, so it does not wait for room
-                    message.unique.placed = store.add_unique(message, size, stamp, message.unique)
-                elif not full and not store.turn.locked() and self._has_room(message, size):
-                    store.add(message, size, stamp)
-                elif full or not await self._store_in_turn(message, size, stamp, deadline):
-                    full = True
-                    error = self._no_room(message)
-            answers.append(error)
-        return answers if any(answers) else ()
+                size = _message_size(message)
+                if message.unique is not None:  # bounded by its keys, so it does not wait for capacity
+                    message.unique.placed = store.add_unique(message, size, timestamp, message.unique)
+                elif not is_full and not store.publish_lock.locked() and self._has_capacity(message, size):
+                    store.add(message, size, timestamp)
+                elif is_full or not await self._store_when_free(message, size, timestamp, deadline):
+                    is_full = True
+                    error = self._capacity_error(message)
+            results.append(error)
+        return results if any(results) else ()
 
     async def withdraw(self, name: str, group: str) -> int:
         self.require_open()
-        return self._store.withdraw(name, group, leave=not name.startswith(REPLY_PREFIX))
+        return self._store.withdraw(name, group, keep_topic=not name.startswith(REPLY_PREFIX))
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
         """See `Broadcasts.open_broadcast`."""
@@ -235,63 +239,73 @@ class MemoryConnection(
     async def remove_listeners(self, group: str, unread: float) -> None:
         """See `ListenerGroups.remove_listeners`. No group outlives its process here."""
         for name in list(filter(is_broadcast, self._store.topics)):
-            self._store.withdraw(name, group, leave=False)
+            self._store.withdraw(name, group, keep_topic=False)
 
     def preview(self, message: Outgoing) -> PublishError | None:
-        """Answer a publish without storing the message."""
-        if message.unique is not None:
-            message.unique.placed = self._store.add_unique(message, 0, 0.0, message.unique, dry=True)
-        return self._refuse(message)
+        """Return the error that a publish would get, or None, without storing the message.
 
-    def _refuse(self, message: Outgoing) -> PublishError | None:
-        """Return errors that waiting cannot solve."""
+        A unique message also learns where it would be placed.
+        """
+        if message.unique is not None:
+            message.unique.placed = self._store.add_unique(message, 0, 0.0, message.unique, dry_run=True)
+        return self._permanent_error(message)
+
+    def _permanent_error(self, message: Outgoing) -> PublishError | None:
+        """Return the error of a message that waiting for capacity cannot help, or None."""
         if not message.kept and not self._store.has_groups(message.name) and not is_broadcast(message.name):
-            return _refusal(Unroutable, message, "nobody has subscribed to it")
+            return _publish_error(Unroutable, message, "nobody has subscribed to it")
         body: object = message.body
         if not isinstance(body, bytes):
-            return _refusal(Rejected, message, f"a body is bytes, not {type(body).__name__}")
+            return _publish_error(Rejected, message, f"a body is bytes, not {type(body).__name__}")
         if len(body) > self._broker.max_body:
             limit = f"{len(body)} bytes, max_body={self._broker.max_body}"
-            return _refusal(TooLarge, message, f"the body is too large for {self._broker.describe()}: {limit}")
+            return _publish_error(TooLarge, message, f"the body is too large for {self._broker.describe()}: {limit}")
         return None
 
-    async def _store_in_turn(self, message: Outgoing, size: int, stamp: float, deadline: float) -> bool:
-        """Wait for room behind earlier publishers. Return False at `deadline`."""
+    async def _store_when_free(self, message: Outgoing, size: int, timestamp: float, deadline: float) -> bool:
+        """Wait for capacity behind earlier publishers, and store the message.
+
+        Return False at `deadline`, or if the connection is closed.
+        """
         store = self._store
         try:
-            async with asyncio.timeout_at(deadline), store.turn:
-                while not self._has_room(message, size):
-                    await store.until_freed()
+            async with asyncio.timeout_at(deadline), store.publish_lock:
+                while not self._has_capacity(message, size):
+                    await store.wait_for_capacity()
                     if self.closed:
                         return False
-                store.add(message, size, stamp)
+                store.add(message, size, timestamp)
         except TimeoutError:
             return False
         return True
 
-    def _no_room(self, message: Outgoing) -> PublishError:
+    def _capacity_error(self, message: Outgoing) -> PublishError:
         if self.closed:
-            return _refusal(Unavailable, message, "the connection was closed before there was room for it")
-        return _refusal(Blocked, message, f"{self._broker.describe()} is full ({self._fill()})")
+            return _publish_error(Unavailable, message, "the connection was closed before there was room for it")
+        return _publish_error(Blocked, message, f"{self._broker.describe()} is full ({self._describe_usage()})")
 
-    def _has_room(self, message: Outgoing, size: int) -> bool:
-        """An empty store accepts any message. Otherwise a large one would wait for ever."""
+    def _has_capacity(self, message: Outgoing, size: int) -> bool:
+        """Return whether a message fits.
+
+        An empty store accepts any message, because otherwise a large one would wait for ever.
+        """
         store = self._store
         copies = len(store.queues(message.name))
         fits = store.count + copies <= self._broker.max_messages
         return (fits and store.bytes + size * copies <= self._broker.max_bytes) or not store.count
 
-    def _fill(self) -> str:
+    def _describe_usage(self) -> str:
         broker = self._broker
         store = self._store
         return f"{store.count} of {broker.max_messages} messages, {store.bytes} of {broker.max_bytes} bytes"
 
-    def forget(self, source: MemorySource) -> None:
+    def remove_source(self, source: MemorySource) -> None:
+        """Forget a source that was closed."""
         self._sources.discard(source)
 
     async def check(self) -> Health:
         self.require_open()
-        return Health(True, self._fill())
+        return Health(True, self._describe_usage())
 
     async def dead_letters(self, name: str) -> DeadLetters:
         self.require_open()
@@ -326,7 +340,7 @@ class MemoryConnection(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
         self.require_open()
-        return self._store.reschedule(name, self._store.chosen(name, message_id, unique_key), delay)
+        return self._store.reschedule(name, self._store.find_seqs(name, message_id, unique_key), delay)
 
     async def rates(self) -> Rates:
         self.require_open()
@@ -334,15 +348,17 @@ class MemoryConnection(
 
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
         last = await self.fired(schedule, now)
-        earlier = self._store.rules.setdefault(schedule, rule)
-        if earlier == rule:
+        stored_rule = self._store.rules.setdefault(schedule, rule)
+        if stored_rule == rule:
             return None
         self._store.rules[schedule] = rule
         self._store.schedules[schedule] = max(last, now)
-        return earlier
+        return stored_rule
 
     async def has_unfinished(self, name: str) -> bool:
-        return any(one.waiting or one.delayed or one.in_work for one in await self.queues() if one.name == name)
+        return any(
+            status.waiting or status.delayed or status.in_work for status in await self.queues() if status.name == name
+        )
 
     async def fired(self, schedule: str, now: float) -> float:
         self.require_open()
@@ -360,8 +376,11 @@ class MemoryConnection(
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         self.require_open()
-        every = [queue for queues in self._store.topics.values() for queue in queues.values()]
-        return [_status(queue, self._store.clock()) for queue in sorted(every, key=lambda one: (one.name, one.group))]
+        all_queues = [queue for queues in self._store.topics.values() for queue in queues.values()]
+        return [
+            _queue_status(queue, self._store.clock())
+            for queue in sorted(all_queues, key=lambda queue: (queue.name, queue.group))
+        ]
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]:
         """Return the name and group of each queue, without reading messages."""
@@ -375,7 +394,7 @@ class MemoryConnection(
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         self.require_open()
         queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
-        epoch = wall_time() - self._store.clock()
+        epoch = wall_time() - self._store.clock()  # turns a time of the store's clock into seconds since 1970
         return [
             RetryingMessage(
                 **msgspec.structs.asdict(as_messages([stored])[0]),
@@ -392,12 +411,17 @@ class MemoryConnection(
         return 0 if queue is None else queue.retry_now(set(message_ids))
 
     async def open_windows(self, name: str) -> Sequence[str]:
-        """See `streamfw.discarding.stored`."""
+        """Return the ids of the unique messages of a queue whose keys are still taken for a time window.
+
+        See `streamfw.discarding.stored`.
+        """
         now = self._store.clock()
-        return [identity for key, (_, identity, until) in self._store.unique.items() if key[0] == name and until > now]
+        return [
+            message_id for key, (_, message_id, until) in self._store.unique.items() if key[0] == name and until > now
+        ]
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None:
-        """See `streamfw.discarding.stored`."""
+        """End the time windows of these unique messages. See `streamfw.discarding.stored`."""
         self._store.end_windows(name, set(message_ids))
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
@@ -407,7 +431,7 @@ class MemoryConnection(
         if queue is None:
             return
         sources = [member for member in queue.members if isinstance(member, MemorySource)]
-        claimed = sum(source.give_up(removal) for source in sources)
+        claimed = sum(source.release_for_removal(removal) for source in sources)
         yield Portion(self._store.discard(queue, removal, subscription.dead_letter), claimed=claimed)
 
     async def close(self) -> None:
@@ -415,55 +439,60 @@ class MemoryConnection(
         for source in list(self._sources):
             await source.close()
         self.closed = True
-        if self._begun:
-            self._begun = False
-            self._store.leave()
-        self._store.nudge()
+        if self._has_begun:
+            self._has_begun = False
+            self._store.remove_connection()
+        self._store.wake_publisher()
 
 
-def _status(queue: Queue, now: float) -> QueueStatus:
+def _queue_status(queue: MemoryQueue, now: float) -> QueueStatus:
     delayed = queue.not_due(now)
     ready = [stored for stored in queue.waiting_messages() if stored.seq not in delayed]
     members = [member for member in queue.members if isinstance(member, MemorySource)]
     epoch = wall_time() - now
-    since = min([one.timestamp - epoch if one.due is None else one.due for one in ready], default=now)
+    oldest_ready_at = min(
+        [stored.timestamp - epoch if stored.due is None else stored.due for stored in ready], default=now
+    )
     return QueueStatus(
         name=queue.name,
         group=queue.group,
         waiting=len(ready),
         delayed=len(delayed),
         in_work=sum(member.in_work for member in members),
-        oldest=max(0.0, now - since),
+        oldest=max(0.0, now - oldest_ready_at),
         consumers=len(members),
     )
 
 
 class MemoryDeadLetters(DeadLetters):
-    """The messages waiting at a name. Each appears once, although every group has a copy. Messages that a subscriber
-    currently has are left out."""
+    """The messages that wait in a dead-letter queue.
 
-    def __init__(self, connection: MemoryConnection, store: Store, name: str) -> None:
+    Each appears once, although every group has a copy. Messages that a subscriber currently has are left out.
+    """
+
+    def __init__(self, connection: MemoryConnection, store: MemoryStore, name: str) -> None:
         self._connection = connection
         self._store = store
         self._name = name
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        return as_messages(self._found(None)[:limit])
+        return as_messages(self._find(None)[:limit])
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
-        return as_messages(self._found(message_ids))
+        return as_messages(self._find(message_ids))
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        back = [letter for letter in self._found(message_ids) if self._store.unbury(letter)]
-        self._remove(back)
-        return len(back)
+        requeued = [letter for letter in self._find(message_ids) if self._store.requeue_dead_letter(letter)]
+        self._remove(requeued)
+        return len(requeued)
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
-        found = self._found(message_ids)
-        self._remove(found)
-        return len(found)
+        letters = self._find(message_ids)
+        self._remove(letters)
+        return len(letters)
 
-    def _found(self, message_ids: Sequence[str] | None) -> Sequence[Stored]:
+    def _find(self, message_ids: Sequence[str] | None) -> Sequence[StoredMessage]:
+        """Return the waiting messages with these ids, or all of them, in the order of their arrival."""
         self._connection.require_open()
         wanted = None if message_ids is None else frozenset(message_ids)
         by_seq = {
@@ -474,14 +503,14 @@ class MemoryDeadLetters(DeadLetters):
         }
         return [by_seq[seq] for seq in sorted(by_seq)]
 
-    def _remove(self, letters: Sequence[Stored]) -> None:
+    def _remove(self, letters: Sequence[StoredMessage]) -> None:
         seqs = {letter.seq for letter in letters}
         for queue in self._store.topics.get(self._name, {}).values():
-            gone = queue.remove(seqs)
-            self._store.free(len(gone), sum(stored.size for stored in gone))
+            removed = queue.remove(seqs)
+            self._store.free(len(removed), sum(stored.size for stored in removed))
 
 
-def _size(message: Outgoing) -> int:
+def _message_size(message: Outgoing) -> int:
     """Return the bytes that a message takes of the capacity."""
     size = len(message.body)
     if message.headers.pairs:
@@ -489,5 +518,5 @@ def _size(message: Outgoing) -> int:
     return size
 
 
-def _refusal(kind: type[PublishError], message: Outgoing, why: str) -> PublishError:
-    return kind(why, name=message.name, message_id=message.message_id)
+def _publish_error(error_class: type[PublishError], message: Outgoing, reason: str) -> PublishError:
+    return error_class(reason, name=message.name, message_id=message.message_id)

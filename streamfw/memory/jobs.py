@@ -1,4 +1,4 @@
-"""The records of jobs, in memory."""
+"""The memory broker's store of job records. `Records` describes the methods, and `Record` the fields."""
 
 from __future__ import annotations
 
@@ -16,67 +16,70 @@ from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record, Reco
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.util.task_names import index_key, is_task_queue
 
-_Filter: TypeAlias = tuple[str | None, JobState | None]
+_ListKey: TypeAlias = tuple[str | None, JobState | None]  # a name and a state; None stands for any
 
 
-def _filters(record: Record) -> Sequence[_Filter]:
+def _list_keys(record: Record) -> Sequence[_ListKey]:
     """Return the names and states under which a record is listed."""
-    by_state: list[_Filter] = [(None, record.state), (record.name, record.state)]
+    by_state: list[_ListKey] = [(None, record.state), (record.name, record.state)]
     if record.is_job:
         return [(None, None), (record.name, None), *by_state]
     return by_state if record.state == "running" else []
 
 
 class JobTable:
-    """Records by key, and the keys of each tag: all of them, and the open ones. `keep` runs from `changed`.
-    `claimed`: the tags of keys that are not committed yet, on which concurrent transactions agree."""
+    """The job records of one memory store, with their indexes. The `keep` of a record counts from its `changed`."""
 
     def __init__(self) -> None:
-        self.rows: dict[str, Record] = {}
-        self.tagged: dict[str, dict[str, None]] = {}
-        self.open: dict[str, dict[str, None]] = {}
+        self.rows: dict[str, Record] = {}  # by key
+        self.keys_by_tag: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
+        self.open_keys_by_tag: dict[str, dict[str, None]] = {}  # the same, with only the open records
+        # The tag of each claimed key that is not committed yet, so that concurrent transactions agree on it.
         self.claimed: dict[str, str] = {}
-        self.epoch = time.time() - time.monotonic()
-        self._lists: dict[_Filter, list[Position]] | None = None
+        self.epoch = time.time() - time.monotonic()  # turns a monotonic time into seconds since 1970
+        self._lists: dict[_ListKey, list[Position]] | None = None  # sorted positions; built on first use
 
     def positions(self, name: str | None, state: JobState | None) -> Sequence[Position]:
         """Return the sorted positions of a list. The lists cost nothing before the first call."""
         if self._lists is None:
             self._lists = defaultdict(list)
-            for record in sorted(self.rows.values(), key=lambda one: one.position):
-                for listed in _filters(record):
-                    self._lists[listed].append(record.position)
+            for record in sorted(self.rows.values(), key=lambda record: record.position):
+                for list_key in _list_keys(record):
+                    self._lists[list_key].append(record.position)
         return self._lists.get((name, state), ())
 
     def store(self, record: Record) -> None:
-        """Store a record, in the place of one with its key."""
+        """Store a record. It replaces any record with the same key."""
         self.remove(record.key)
         self.rows[record.key] = record
         self.claimed.pop(record.key, None)
         if self._lists is not None:
-            for listed in _filters(record):
-                insort(self._lists[listed], record.position)
+            for list_key in _list_keys(record):
+                insort(self._lists[list_key], record.position)
         if record.tag is not None:
-            self.tagged.setdefault(record.tag, {})[record.key] = None
+            self.keys_by_tag.setdefault(record.tag, {})[record.key] = None
             if record.state in OPEN:
-                self.open.setdefault(record.tag, {})[record.key] = None
+                self.open_keys_by_tag.setdefault(record.tag, {})[record.key] = None
 
     def remove(self, key: str) -> None:
         """Remove a record, if there is one."""
-        if (old := self.rows.pop(key, None)) is None:
+        if (record := self.rows.pop(key, None)) is None:
             return
         if self._lists is not None:
-            for listed in _filters(old):
-                del self._lists[listed][bisect_left(self._lists[listed], old.position)]
-        if old.tag is not None:
-            for index in (self.tagged, self.open):
-                index.get(old.tag, {}).pop(key, None)
-                if not index.get(old.tag):
-                    index.pop(old.tag, None)
+            for list_key in _list_keys(record):
+                del self._lists[list_key][bisect_left(self._lists[list_key], record.position)]
+        if record.tag is not None:
+            for index in (self.keys_by_tag, self.open_keys_by_tag):
+                index.get(record.tag, {}).pop(key, None)
+                if not index.get(record.tag):
+                    index.pop(record.tag, None)
 
 
 class MemoryRecords(Records):
-    """See `Records`. In a transaction, a write is answered at once, and made at the commit."""
+    """Implements `Records` on a `JobTable`.
+
+    In a transaction, a write returns its result at once, and takes effect at the commit.
+    """
 
     read_ahead = 0.0
     seals = True
@@ -97,93 +100,116 @@ class MemoryRecords(Records):
         return self._now()
 
     async def _write(self, change: Callable[[Record], None], records: Sequence[Record]) -> None:
+        """Apply `change` to each record: now, or at the commit if there is a transaction."""
         for record in records:
             if self._unit is None:
                 change(record)
             else:
-                await self._unit._keep(partial(change, record))
+                await self._unit._add_commit_effect(partial(change, record))
 
-    def _add(self, new: Record) -> None:
-        if (old := self._rows.get(new.key)) is None:
-            self._put(new)
-        elif new.keep is None and old.tag is None:  # a member that was handled while its commit waited for room
-            self._table.store(replace(old, tag=new.tag, keep=None))
+    def _add(self, record: Record) -> None:
+        """Store a record unless its key exists. An existing record without a tag only joins the set of the new one."""
+        if (stored := self._rows.get(record.key)) is None:
+            self._put(record)
+        # A member that was handled while its commit waited for capacity.
+        elif record.keep is None and stored.tag is None:
+            self._table.store(replace(stored, tag=record.tag, keep=None))
 
-    def _put(self, new: Record) -> None:
+    def _put(self, record: Record) -> None:
+        """Store a record, unless it may not replace the stored one. The stored tag and time of creation stay."""
         now = self._now()
-        if (old := self._rows.get(new.key)) is None:
-            self._table.store(replace(new, created=now, changed=now))
-        elif new.replaces(old):
-            keep = None if old.keep is None else new.keep
-            self._table.store(replace(new.over(old), tag=old.tag, keep=keep, created=old.created, changed=now))
+        if (stored := self._rows.get(record.key)) is None:
+            self._table.store(replace(record, created=now, changed=now))
+        elif record.replaces(stored):
+            keep = None if stored.keep is None else record.keep
+            self._table.store(
+                replace(record.over(stored), tag=stored.tag, keep=keep, created=stored.created, changed=now)
+            )
 
     async def add(self, records: Sequence[Record]) -> Collection[str]:
-        new = [one for one in records if one.key not in self._rows]
-        await self._write(self._add, new)
-        return [one.key for one in new]
+        added = [record for record in records if record.key not in self._rows]
+        await self._write(self._add, added)
+        return [record.key for record in added]
 
     async def claim(self, record: Record) -> tuple[str, bool]:
-        if (old := self._rows.get(record.key)) is not None:
-            return old.tag or "", False
+        if (stored := self._rows.get(record.key)) is not None:
+            return stored.tag or "", False
         tag = self._table.claimed.setdefault(record.key, record.tag or "")
         await self.add([replace(record, tag=tag)])
         return tag, True
 
     async def put(self, records: Sequence[Record]) -> Mapping[str, str | None]:
-        allowed = [one for one in records if one.key not in self._rows or one.replaces(self._rows[one.key])]
+        allowed = [
+            record for record in records if record.key not in self._rows or record.replaces(self._rows[record.key])
+        ]
         await self._write(self._put, allowed)
-        return {one.key: self._rows.get(one.key, one).tag for one in allowed}
+        return {record.key: self._rows.get(record.key, record).tag for record in allowed}
 
     async def cancel(self, key: str, but: str | None = None) -> bool:
-        keys = [one for one in (key, *self._table.open.get(key, ())) if one != but and one in self._rows]
-        found = sorted((self._rows[one] for one in keys if self._rows[one].state in OPEN), key=lambda one: one.created)
-        until = self._rows[but].created if but in self._rows else math.inf
-        found = [one for one in found if one.created <= until]
-        await self._write(
-            self._put, [replace(one, state="cancelled") for one in (found if but is None else found[-1:])]
+        keys = [
+            candidate
+            for candidate in (key, *self._table.open_keys_by_tag.get(key, ()))
+            if candidate != but and candidate in self._rows
+        ]
+        open_records = sorted(
+            (self._rows[candidate] for candidate in keys if self._rows[candidate].state in OPEN),
+            key=lambda record: record.created,
         )
-        return bool(found)
+        created_until = self._rows[but].created if but in self._rows else math.inf
+        open_records = [record for record in open_records if record.created <= created_until]
+        await self._write(
+            self._put,
+            [replace(record, state="cancelled") for record in (open_records if but is None else open_records[-1:])],
+        )
+        return bool(open_records)
 
     async def cancel_one(self, key: str, name: str) -> None:
-        if (old := self._rows.get(key)) is not None and old.name == name and old.state in OPEN:
-            await self._write(self._put, [replace(old, state="cancelled")])
+        if (stored := self._rows.get(key)) is not None and stored.name == name and stored.state in OPEN:
+            await self._write(self._put, [replace(stored, state="cancelled")])
 
     async def close(self, key: str, keep: float, keep_cancelled: float) -> bool:
-        if (old := self._rows.get(key)) is None or old.keep is not None:
+        if (stored := self._rows.get(key)) is None or stored.keep is not None:
             return False
         now = self._now()
-        state = old.state if old.state == "cancelled" else "done"
-        closed = [replace(old, state=state, tag=None, keep=keep, changed=now)]
-        await self._write(self._table.store, [*closed, *self._released(self._members(key), keep, keep_cancelled)])
+        state = stored.state if stored.state == "cancelled" else "done"
+        closed = [replace(stored, state=state, tag=None, keep=keep, changed=now)]
+        await self._write(self._table.store, [*closed, *self._with_expiry(self._members(key), keep, keep_cancelled)])
         return True
 
     def _members(self, key: str) -> list[Record]:
-        return [self._rows[one] for one in self._table.tagged.get(key, ())]
+        return [self._rows[member_key] for member_key in self._table.keys_by_tag.get(key, ())]
 
-    def _released(self, records: Sequence[Record], keep: float, keep_cancelled: float) -> list[Record]:
+    def _with_expiry(self, records: Sequence[Record], keep: float, keep_cancelled: float) -> list[Record]:
+        """Return copies of these records that expire in `keep` seconds, or in `keep_cancelled` for a cancelled job
+        whose message may still come.
+        """
         now = self._now()
         released = []
-        for one in records:
-            expects_message = one.state == "cancelled" and one.value is None
-            released.append(replace(one, keep=now - one.changed + (keep_cancelled if expects_message else keep)))
+        for record in records:
+            expects_message = record.state == "cancelled" and record.value is None
+            released.append(replace(record, keep=now - record.changed + (keep_cancelled if expects_message else keep)))
         return released
 
     async def seal(self, record: Record, state: JobState) -> bool:
-        if (old := self._rows.get(record.key)) is None or old.keep is not None or old.state != state:
+        if (stored := self._rows.get(record.key)) is None or stored.keep is not None or stored.state != state:
             return False
-        await self._write(self._table.store, [replace(record, created=old.created, changed=self._now())])
+        await self._write(self._table.store, [replace(record, created=stored.created, changed=self._now())])
         return True
 
     async def release(self, key: str, final: str, keep: float, keep_cancelled: float) -> None:
-        if (old := self._rows.get(final)) is not None and old.keep is None:
-            members = self._released([replace(old, tag=None), *self._members(key)], keep, keep_cancelled)
-            await self._write(self._table.store, [*members, *self._released([self._rows[key]], keep, keep)])
+        if (stored := self._rows.get(final)) is not None and stored.keep is None:
+            members = self._with_expiry([replace(stored, tag=None), *self._members(key)], keep, keep_cancelled)
+            await self._write(self._table.store, [*members, *self._with_expiry([self._rows[key]], keep, keep)])
 
     async def read(self, keys: Sequence[str]) -> Sequence[Record]:
-        return [replace(one, age=self._now() - one.changed) for one in map(self._rows.get, keys) if one is not None]
+        return [
+            replace(record, age=self._now() - record.changed)
+            for record in map(self._rows.get, keys)
+            if record is not None
+        ]
 
     async def tagged(self, tag: str) -> Mapping[str, JobState]:
-        return {key: self._rows[key].state for key in self._table.tagged.get(tag, ())}
+        return {key: self._rows[key].state for key in self._table.keys_by_tag.get(tag, ())}
 
     async def newest(self, name: str | None, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
         positions = self._table.positions(name, state)
@@ -191,25 +217,32 @@ class MemoryRecords(Records):
         return await self.read([key for _, key in reversed(positions[max(0, end - limit) : end])])
 
     def _tasks(self) -> list[tuple[bytes, Record]]:
-        """Tasks are in memory only under tests, so they have no index."""
-        tasks = [one for one in self._rows.values() if is_task_queue(one.name)]
-        return [(key, one) for one in tasks if (key := index_key(one.input or b"")) is not None]
+        """Return the records of Django tasks, each with its `index_key`.
+
+        Tasks are in memory only under tests, so this scans all records.
+        """
+        tasks = [record for record in self._rows.values() if is_task_queue(record.name)]
+        return [(key, record) for record in tasks if (key := index_key(record.input or b"")) is not None]
 
     async def task_positions(self, task: bytes, state: JobState, before: Position, limit: int) -> Sequence[Position]:
-        found = [one.position for key, one in self._tasks() if (key, one.state) == (task, state)]
-        return sorted((one for one in found if one < before), reverse=True)[:limit]
+        positions = [record.position for key, record in self._tasks() if (key, record.state) == (task, state)]
+        return sorted((position for position in positions if position < before), reverse=True)[:limit]
 
     async def next_task(self, after: bytes) -> str | None:
-        later = [(key, one.key) for key, one in self._tasks() if key > after]
+        later = [(key, record.key) for key, record in self._tasks() if key > after]
         return min(later)[1] if later else None
 
     async def complete(self, keys: Sequence[str]) -> Sequence[str]:
-        held = [one.key for one in map(self._rows.get, keys) if one is not None and one.keep is None]
-        return [key for key in held if key not in self._table.open]
+        retained = [record.key for record in map(self._rows.get, keys) if record is not None and record.keep is None]
+        return [key for key in retained if key not in self._table.open_keys_by_tag]
 
     async def prune(self, limit: int) -> int:
         now = self._now()
-        old = [one.key for one in self._rows.values() if one.keep is not None and one.changed + one.keep < now][:limit]
-        for key in old:
+        expired = [
+            record.key
+            for record in self._rows.values()
+            if record.keep is not None and record.changed + record.keep < now
+        ][:limit]
+        for key in expired:
             self._table.remove(key)
-        return len(old)
+        return len(expired)

@@ -1,4 +1,4 @@
-"""Marks of handled messages, in memory."""
+"""The memory broker's store for an inbox: the marks of handled messages, and the claims on those being handled."""
 
 from __future__ import annotations
 
@@ -11,105 +11,120 @@ from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.marks import MarkId, Marks, owner_name
 from streamfw.errors import BrokerRefused
 
-from .store import Store
+from .store import MemoryStore
 
 
 class Mark(msgspec.Struct):
-    """When it was made, and for a claim its owner and end, by the store's clock."""
+    """The mark of one message for one consumer. Times are those of the store's clock.
 
-    made: float
+    - `marked_at`: when it was made.
+    - `owner`, `claimed_until`: the process that has claimed the message, and when that claim expires.
+    - `tags`: see `MarkId.is_covered`. A mark without tags is only a claim.
+    - `keep`: the seconds for which the mark stays, if its `MarkId` has set that.
+    """
+
+    marked_at: float
     owner: str = ""
-    until: float = 0.0
+    claimed_until: float = 0.0
     tags: set[int] = set()
     keep: float | None = None
 
 
 class MemoryMarks(Marks):
-    """See `Marks`."""
+    """Implements `Marks`.
+
+    The store has them by consumer and message id. An entry with an empty consumer names the process that now uses an
+    owner's name.
+    """
 
     tagged = True
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: MemoryStore) -> None:
         self._clock = store.clock
         self._marks = store.marks
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
-        new = [one for one in dict.fromkeys(ids) if not self._handled(consumer, MarkId.of(one))]
+        unmarked = [
+            message_id for message_id in dict.fromkeys(ids) if not self._is_handled(consumer, MarkId.of(message_id))
+        ]
         if unit is None:
-            self._mark(consumer, new)
+            self._mark(consumer, unmarked)
         else:
-            unit.at_commit(lambda: self._mark(consumer, new))
-        return new
+            unit.at_commit(lambda: self._mark(consumer, unmarked))
+        return unmarked
 
-    def _handled(self, consumer: str, one: MarkId) -> bool:
-        mark = self._marks.get((consumer, one.message_id))
-        return mark is not None and one.is_covered(mark.tags)
+    def _is_handled(self, consumer: str, mark_id: MarkId) -> bool:
+        mark = self._marks.get((consumer, mark_id.message_id))
+        return mark is not None and mark_id.is_covered(mark.tags)
 
     def _mark(self, consumer: str, ids: Sequence[str]) -> None:
-        for one in map(MarkId.of, ids):
-            mark = self._marks.setdefault((consumer, one.message_id), Mark(0.0))
-            mark.made = self._clock()
-            mark.tags.update(one.added_tags())
-            if one.keep is not None:
-                mark.keep = max(mark.keep or 0.0, one.keep)
+        for mark_id in map(MarkId.of, ids):
+            mark = self._marks.setdefault((consumer, mark_id.message_id), Mark(0.0))
+            mark.marked_at = self._clock()
+            mark.tags.update(mark_id.added_tags())
+            if mark_id.keep is not None:
+                mark.keep = max(mark.keep or 0.0, mark_id.keep)
 
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
-        return {one for one in ids if self._handled(consumer, MarkId.of(one))}
+        return {message_id for message_id in ids if self._is_handled(consumer, MarkId.of(message_id))}
 
     async def own(self, owner: str) -> None:
         self._marks["", owner_name(owner)] = Mark(self._clock(), owner)
 
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
         now = self._clock()
-        taken: dict[str, float] = {}
+        # For each id that is not claimed: the seconds left of another's claim, or 0 if it is handled.
+        unavailable: dict[str, float] = {}
         name = owner_name(owner)
         if name and self._marks["", name].owner != owner:
             raise BrokerRefused(f"a newer process uses the inbox owner {name!r}")
-        for one in map(MarkId.of, ids):
-            mark = self._marks.setdefault((consumer, one.message_id), Mark(now))
-            if self._handled(consumer, one):
-                taken[one] = 0.0
-            elif mark.owner != owner and mark.until > now and (not name or owner_name(mark.owner) != name):
-                taken[one] = mark.until - now
+        for mark_id in map(MarkId.of, ids):
+            mark = self._marks.setdefault((consumer, mark_id.message_id), Mark(now))
+            if self._is_handled(consumer, mark_id):
+                unavailable[mark_id] = 0.0
+            elif mark.owner != owner and mark.claimed_until > now and (not name or owner_name(mark.owner) != name):
+                unavailable[mark_id] = mark.claimed_until - now
             else:
                 mark.owner = owner
-                mark.until = now + lease
-        return taken
+                mark.claimed_until = now + lease
+        return unavailable
 
     async def renew(self, owner: str, lease: float, claims: Collection[tuple[str, str]]) -> None:
         for claim in claims:
             mark = self._marks.get(claim)
             if mark is not None and mark.owner == owner:
-                mark.until = self._clock() + lease
+                mark.claimed_until = self._clock() + lease
 
     async def finish(self, consumer: str, ids: Sequence[str], owner: str) -> None:
         self._mark(consumer, ids)
         await self.release(consumer, ids, owner)
 
     async def release(self, consumer: str, ids: Sequence[str], owner: str) -> None:
-        for one in map(MarkId.of, ids):
-            mark = self._marks.get((consumer, one.message_id))
+        for mark_id in map(MarkId.of, ids):
+            mark = self._marks.get((consumer, mark_id.message_id))
             if mark is not None and mark.owner == owner:
                 mark.owner = ""
-                mark.until = 0.0
+                mark.claimed_until = 0.0
                 if not mark.tags:
-                    del self._marks[consumer, one.message_id]
+                    del self._marks[consumer, mark_id.message_id]
 
     async def prune(self, age: float, limit: int) -> int:
         oldest = self._clock() - age
-        return self._remove(lambda consumer, mark: mark.made < oldest, limit)
+        return self._remove(lambda consumer, mark: mark.marked_at < oldest, limit)
 
     async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
         now = self._clock()
 
-        def over(consumer: str, mark: Mark) -> bool:
+        def is_expired(consumer: str, mark: Mark) -> bool:
             keep = age if mark.keep is None and consumer in consumers else mark.keep
-            return keep is not None and max(mark.made + keep, mark.until) < now
+            return keep is not None and max(mark.marked_at + keep, mark.claimed_until) < now
 
-        return self._remove(over, limit)
+        return self._remove(is_expired, limit)
 
-    def _remove(self, over: Callable[[str, Mark], bool], limit: int) -> int:
-        gone = list(islice((key for key, mark in self._marks.items() if key[0] and over(key[0], mark)), limit))
-        for key in gone:
+    def _remove(self, is_expired: Callable[[str, Mark], bool], limit: int) -> int:
+        expired_keys = list(
+            islice((key for key, mark in self._marks.items() if key[0] and is_expired(key[0], mark)), limit)
+        )
+        for key in expired_keys:
             del self._marks[key]
-        return len(gone)
+        return len(expired_keys)

@@ -1,4 +1,4 @@
-"""``using=`` with a session that is a part of a handler's transaction in memory."""
+"""Supports ``using=session`` in the memory broker, where the session is a part of a handler's transaction."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from streamfw.brokerkit.store.callers import Drivers, callers_of
+from streamfw.brokerkit.store.callers import Drivers, caller_connections
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import PublishError, Unsupported
@@ -14,44 +14,49 @@ from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
 T = TypeVar("T")
-_DRIVERS = Drivers(None, lambda driver: True, "", "")
+_ANY_DRIVER = Drivers(None, lambda driver: True, "", "")
 
 
-class OfSession(UnitOfWork, UniqueMessages):
-    """Passes its work to the handler's transaction, as the work of `using`. So that session's rollback undoes it."""
+class SessionUnit(UnitOfWork, UniqueMessages):
+    """A unit of work that passes its work to the handler's transaction, on behalf of the session `using`.
+
+    So a rollback of that session undoes the work.
+    """
 
     publishes = True
     _cheap_savepoints = True
 
     def __init__(self, unit: UnitOfWork, using: object) -> None:
         self._unit = unit
-        self._waiting = unit._waiting_messages()
-        self._caller = callers_of(using, _DRIVERS)[0]
+        self._unit_messages = unit._unique_messages()
+        self._caller = caller_connections(using, _ANY_DRIVER)[0]
 
-    def _as_own(self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def _run_in_session(self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         return self._caller.run_on_driver(lambda driver: work())
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
-        return await self._as_own(partial(self._unit.publish, messages))
+        return await self._run_in_session(partial(self._unit.publish, messages))
 
-    async def _keep(self, effect: Callable[[], None]) -> None:
-        await self._as_own(partial(self._unit._keep, effect))
+    async def _add_commit_effect(self, effect: Callable[[], None]) -> None:
+        await self._run_in_session(partial(self._unit._add_commit_effect, effect))
 
-    def _waiting_messages(self) -> UniqueMessages:
+    def _unique_messages(self) -> UniqueMessages:
         return self
 
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
         """See `UniqueMessages.cancel`."""
-        return await self._as_own(partial(self._waiting.cancel, name, message_id=message_id, unique_key=unique_key))
+        return await self._run_in_session(
+            partial(self._unit_messages.cancel, name, message_id=message_id, unique_key=unique_key)
+        )
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
         """See `UniqueMessages.reschedule`."""
-        change = partial(self._waiting.reschedule, name, delay, message_id=message_id, unique_key=unique_key)
-        return await self._as_own(change)
+        change = partial(self._unit_messages.reschedule, name, delay, message_id=message_id, unique_key=unique_key)
+        return await self._run_in_session(change)
 
     async def finish(self, outcome: Outcome) -> None:
-        """Never called."""
+        """Raise `Unsupported`. It is never called, because the handler's transaction ends by itself."""
         raise Unsupported("the handler's transaction ends by itself")

@@ -11,80 +11,89 @@ from streamfw.contracts.administration import Removal
 from streamfw.errors import LeaseLost, SettleError, Unsupported
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Retry
 
-from .store import Queue, Store, Stored
+from .store import MemoryQueue, MemoryStore, StoredMessage
 
 
 class MemoryDelivery(Delivery, gc=False, kw_only=True):
-    """`tag` identifies this delivery. The next delivery of the same message has another one."""
+    """A delivery of the message `stored`.
+
+    `tag` identifies this delivery. The next delivery of the same message has another one.
+    """
 
     tag: int
-    stored: Stored
+    stored: StoredMessage
 
 
-class _Host(Protocol):
+class _SourceOwner(Protocol):
     """The connection that has opened a source."""
 
     def require_open(self) -> None:
         """Raise `BrokerClosed` if the connection was closed."""
 
-    def forget(self, source: MemorySource) -> None:
-        """Note that a source was closed."""
+    def remove_source(self, source: MemorySource) -> None:
+        """Forget a source that was closed."""
 
 
 class MemorySource(Source):
-    """See `streamfw.broker.Source`. `_out` has the current deliveries by tag."""
+    """Implements `streamfw.broker.Source` for one queue of a `MemoryStore`."""
 
-    def __init__(self, connection: _Host, store: Store, queue: Queue, subscription: Subscription) -> None:
+    def __init__(
+        self, connection: _SourceOwner, store: MemoryStore, queue: MemoryQueue, subscription: Subscription
+    ) -> None:
         self._connection = connection
         self._store = store
         self._queue = queue
         self._dead_letter = subscription.dead_letter
-        self._ordered = subscription.ordered_by == "key"
-        self._out: dict[int, MemoryDelivery] = {}
+        self._is_ordered = subscription.ordered_by == "key"
+        self._in_flight: dict[int, MemoryDelivery] = {}  # the unsettled deliveries, by tag
         self._stopped = False
         self._closed = False
-        queue.join(self, self._ordered or subscription.permits is not None)
-        queue.in_work[self] = lambda: [delivery.stored.seq for delivery in self._out.values()]
+        queue.join(self, self._is_ordered or subscription.permits is not None)
+        queue.in_work[self] = lambda: [delivery.stored.seq for delivery in self._in_flight.values()]
         self._pump = subscription.pump
-        self._pump.on_crowded = self._crowded
+        self._pump.on_crowded = self._on_pump_full
 
-    def _crowded(self) -> None:
-        asyncio.get_running_loop().call_soon(self._make_room)
+    def _on_pump_full(self) -> None:
+        asyncio.get_running_loop().call_soon(self._release_held)
 
-    def _make_room(self) -> None:
+    def _release_held(self) -> None:
+        """Return held deliveries to the queue, so that a full pump can fetch others."""
         if not self._stopped:
-            self._put_back(self._pump.take_waiting(lambda _: True, for_room=True))
+            self._requeue(self._pump.take_waiting(lambda _: True, for_room=True))
 
-    def give_up(self, removal: Removal) -> int:
-        """Return the deliveries that a removal takes to the queue, unless they have begun. Return how many stay."""
+    def release_for_removal(self, removal: Removal) -> int:
+        """Return the deliveries that an operator is removing to the queue, unless their handlers have started.
 
-        def is_meant(delivery: Delivery) -> bool:
+        Return how many stay.
+        """
+
+        def is_removed(delivery: Delivery) -> bool:
             return removal.takes(delivery.message_id)
 
-        lanes = {delivery.lane for delivery in self._out.values() if is_meant(delivery)} - {None}
-        self._put_back(self._pump.take_waiting(lambda delivery: is_meant(delivery) or delivery.lane in lanes))
-        self._put_back(map(Waiting, self._pump.take_back(is_meant)))
-        return sum(map(is_meant, self._out.values()))
+        lanes = {delivery.lane for delivery in self._in_flight.values() if is_removed(delivery)} - {None}
+        self._requeue(self._pump.take_waiting(lambda delivery: is_removed(delivery) or delivery.lane in lanes))
+        self._requeue(map(Waiting, self._pump.take_back(is_removed)))
+        return sum(map(is_removed, self._in_flight.values()))
 
-    def _put_back(self, taken: Iterable[Waiting]) -> None:
-        """Return deliveries to the queue, with their attempts and pauses."""
+    def _requeue(self, entries: Iterable[Waiting]) -> None:
+        """Return deliveries to the queue, with their attempts and the remainder of their delays."""
         now = self._store.clock()
-        for one in taken:
-            delivery = cast(MemoryDelivery, one.delivery)
-            due = now + one.seconds if one.seconds else None
-            del self._out[delivery.tag]
+        for entry in entries:
+            delivery = cast(MemoryDelivery, entry.delivery)
+            due = now + entry.seconds if entry.seconds else None
+            del self._in_flight[delivery.tag]
             if due is not None or delivery.interrupted or delivery.stored.attempt != delivery.attempt - 1:
                 delivery.stored.due = due or now
             delivery.stored.attempt = delivery.attempt - 1
             delivery.stored.last_error = delivery.last_error
-            if due is not None and one.holds_key:
-                self._queue.hold(delivery.key, due)
-            self._queue.put_back(delivery.stored, due)
+            if due is not None and entry.holds_key:
+                self._queue.block_key(delivery.key, due)
+            self._queue.requeue(delivery.stored, due)
 
     @property
     def in_work(self) -> int:
         """The number of unsettled deliveries."""
-        return len(self._out)
+        return len(self._in_flight)
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         queue = self._queue
@@ -94,75 +103,84 @@ class MemorySource(Source):
                 if self._stopped:
                     return ()
                 if queue.serves(self) and (taken := queue.take(limit, max_bytes)):
-                    return self._hand_out(taken)
+                    return self._make_deliveries(taken)
                 await queue.wait(self)
         finally:
             # A wake lets one source take messages. If it leaves some or was stopped, it wakes the next.
             queue.wake()
 
-    def _hand_out(self, taken: list[Stored]) -> list[MemoryDelivery]:
-        ordered = self._ordered
-        first = self._store.tag
-        last = first + len(taken)
-        self._store.tag = last
+    def _make_deliveries(self, messages: list[StoredMessage]) -> list[MemoryDelivery]:
+        ordered = self._is_ordered
+        first_tag = self._store.next_tag
+        end_tag = first_tag + len(messages)
+        self._store.next_tag = end_tag
         deliveries = [
             MemoryDelivery(
-                name=s.name, body=s.body, message_id=s.message_id, key=s.key, attempt=s.attempt + 1,
-                timestamp=s.timestamp, raw_headers=s.headers, lane=s.key if ordered else None, tag=tag, stored=s,
-                may_ask=s.may_ask, may_expire=s.may_expire,
+                name=stored.name,
+                body=stored.body,
+                message_id=stored.message_id,
+                key=stored.key,
+                attempt=stored.attempt + 1,
+                timestamp=stored.timestamp,
+                raw_headers=stored.headers,
+                lane=stored.key if ordered else None,
+                tag=tag,
+                stored=stored,
+                may_ask=stored.may_ask,
+                may_expire=stored.may_expire,
             )
-            for tag, s in enumerate(taken, first)
-        ]  # fmt: skip
-        self._out.update(zip(range(first, last), deliveries, strict=True))
+            for tag, stored in enumerate(messages, first_tag)
+        ]
+        self._in_flight.update(zip(range(first_tag, end_tag), deliveries, strict=True))
         return deliveries
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         self._connection.require_open()
-        pop = self._out.pop
+        pop = self._in_flight.pop
         count = 0
         size = 0
-        odd: list[Settlement] = []
+        not_acked: list[Settlement] = []
         errors: list[SettleError] = []
         for settlement in settlements:
             if settlement.outcome is not ACK:
-                odd.append(settlement)
+                not_acked.append(settlement)
                 continue
             # A source gets back only its own deliveries, and tags are unique in the whole store.
             delivery = pop(settlement.delivery.tag, None)  # type: ignore[attr-defined]
             if delivery is None:
-                errors.append(_lost(settlement.delivery))
+                errors.append(_lease_lost(settlement.delivery))
             else:
                 count += 1
                 size += delivery.stored.size
         if count:
             self._store.free(count, size)
-        if odd:
-            self._settle_odd(odd, errors)
+        if not_acked:
+            self._settle_not_acked(not_acked, errors)
         return errors
 
-    def _settle_odd(self, settlements: Sequence[Settlement], errors: list[SettleError]) -> None:
+    def _settle_not_acked(self, settlements: Sequence[Settlement], errors: list[SettleError]) -> None:
         """Settle everything except the constant `ACK`."""
         for settlement in settlements:
             outcome = settlement.outcome
             if not isinstance(outcome, Ack | Retry | Drop | DeadLetter) and outcome is not RELEASE:
                 raise Unsupported(f"a memory broker cannot settle with {outcome!r}")
-            delivery = self._out.pop(settlement.delivery.tag, None)  # type: ignore[attr-defined]
+            delivery = self._in_flight.pop(settlement.delivery.tag, None)  # type: ignore[attr-defined]
             if delivery is None:
-                errors.append(_lost(settlement.delivery))
+                errors.append(_lease_lost(settlement.delivery))
                 continue
             stored = delivery.stored
             if isinstance(outcome, Retry):
                 stored.attempt += outcome.counted
                 stored.last_error = outcome.error
                 stored.due = self._store.clock() + (outcome.after or 0.0)
-                self._queue.put_back(stored, stored.due if outcome.after else None)
+                self._queue.requeue(stored, stored.due if outcome.after else None)
             elif outcome is RELEASE:
                 if delivery.interrupted:
                     stored.due = self._store.clock()
-                self._queue.put_back(stored)
+                self._queue.requeue(stored)
             elif isinstance(outcome, DeadLetter) and self._dead_letter is not None:
                 # The delivery's own count, because the runtime increases it for retries in the process.
-                self._store.bury(stored, delivery.attempt, self._queue, self._dead_letter, outcome)
+                self._store.dead_letter(stored, delivery.attempt, self._queue, self._dead_letter, outcome)
             else:
                 self._store.free(1, stored.size)
 
@@ -178,14 +196,14 @@ class MemorySource(Source):
             return
         self._closed = True
         self._stopped = True
-        out = list(self._out.values())
-        self._put_back(self._pump.take_waiting(lambda _: True) if self._ordered else ())
-        self._put_back([Waiting(delivery) for delivery in self._out.values()])
-        for delivery in out:
+        in_flight = list(self._in_flight.values())
+        self._requeue(self._pump.take_waiting(lambda _: True) if self._is_ordered else ())
+        self._requeue([Waiting(delivery) for delivery in self._in_flight.values()])
+        for delivery in in_flight:
             delivery.lost = True
         self._pump.on_crowded = None
         self._queue.leave(self)
-        self._connection.forget(self)
+        self._connection.remove_source(self)
 
     def health(self) -> Health:
         if self._closed:
@@ -195,11 +213,15 @@ class MemorySource(Source):
         return Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`. A fetch also takes the messages of a held key, to put them behind it."""
+        """See `Source.due_messages`.
+
+        They include the messages of a key that waits for a retry, because a fetch takes those too, to put them behind
+        it.
+        """
         if not self._queue.serves(self):
             return ()
         return [(stored.seq, stored.attempt) for stored in self._queue.first_ready()]
 
 
-def _lost(delivery: Delivery) -> LeaseLost:
+def _lease_lost(delivery: Delivery) -> LeaseLost:
     return LeaseLost(delivery, "settled already, or given back when its source closed")

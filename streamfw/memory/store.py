@@ -1,8 +1,8 @@
 """The messages of a memory broker: topics, one queue per group, and their size.
 
 Theory of operation
-    A published message becomes one `Stored` in the queue of each group of its topic. A topic without groups has one
-    queue under the empty name. The first group to register renames it.
+    A published message gets a sequence number, `seq`, and becomes one `StoredMessage` in the queue of each group of its
+    topic. A topic without groups has one queue under the empty name. The first group to register renames it.
 
     In a queue, new messages with priority 0 are in a deque, in order. All others (with another priority, released, or
     delayed and now due) are in a heap by (priority, number). `take` merges the two, so a released message comes before
@@ -10,10 +10,10 @@ Theory of operation
 
     Delayed messages are in a second heap, by `clock`. A queue sets one timer, for the earliest of them, and only while
     a source waits. A busy source promotes the due messages when it fetches. The clock is not the loop's, because
-    uvloop's stands still during a turn and counts whole milliseconds, so a message could seem due too early. Tests set
-    another clock that agrees with the loop's timers.
+    uvloop's stands still during an iteration of the loop and counts whole milliseconds, so a message could seem due too
+    early. Tests set another clock that agrees with the loop's timers.
 
-    No function here suspends. Waiting means a future, which is resolved by a new message or new room.
+    No function here suspends. Waiting means a future, which is resolved by a new message or by freed capacity.
 """
 
 from __future__ import annotations
@@ -55,22 +55,29 @@ from .jobs import JobTable
 clock = time.monotonic
 """Measures delays, in seconds."""
 
-UNCLAIMED = ""
+NO_GROUP = ""
 """The name of the queue of a topic without groups."""
 
 
-class _UniqueKey(NamedTuple):
-    """The numbers of the messages with one unique key, the id of the latest, and the end of the key's window."""
+class _UniqueKeyState(NamedTuple):
+    """The state of one unique key: the sequence numbers of its messages, the id of the latest, and the end of the key's
+    time window.
+    """
 
     seqs: set[int]
     message_id: str = ""
-    until: float = 0.0
+    window_ends_at: float = 0.0
 
 
-class Stored(msgspec.Struct, gc=False):
-    """One message in one queue. `seq`: the message's number, the same in every queue. `attempt`: the number of
-    deliveries that ended in a retry. `size`: the bytes that it takes of the capacity. `due`: when it is due
-    by `clock`, unless that is its `timestamp`."""
+class StoredMessage(msgspec.Struct, gc=False):
+    """One message in one queue.
+
+    - `seq`: the message's sequence number, the same in every queue.
+    - `size`: the bytes that it takes of the capacity.
+    - `may_ask`, `may_expire`: see `Delivery`.
+    - `due`: when it is due by `clock`, unless that is its `timestamp`.
+    - `attempt`: the number of deliveries that ended in a retry.
+    """
 
     seq: int
     name: str
@@ -88,18 +95,18 @@ class Stored(msgspec.Struct, gc=False):
     last_error: str = ""
 
 
-class Queue:
-    """The messages of one topic for one group, and the sources that share them."""
+class MemoryQueue:
+    """The messages of one topic for one group, and the sources that share them, its *members*."""
 
     __slots__ = (
-        "_delayed",
-        "_fresh",
-        "_held",
-        "_largest",
+        "_blocked_keys",
+        "_delayed_heap",
+        "_largest_size",
         "_members",
-        "_returned",
+        "_new_messages",
+        "_ready_heap",
         "_timer",
-        "_waiting",
+        "_waiters",
         "clock",
         "group",
         "in_work",
@@ -111,134 +118,148 @@ class Queue:
         self.name = name
         self.group = group
         self.clock = clock
-        self.owner: object | None = None
+        self.owner: object | None = None  # the only source that may take messages, if one needs the queue for itself
         self.in_work: dict[object, Callable[[], Iterable[int]]] = {}
         """For each source, returns the numbers of its current deliveries."""
-        self._fresh: deque[Stored] = deque()
-        self._returned: list[tuple[int, int, Stored]] = []
-        self._delayed: list[tuple[float, int, Stored]] = []
-        self._held: dict[str | None, float] = {}
-        self._members: dict[object, bool] = {}
-        self._waiting: dict[object, asyncio.Future[None]] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._largest = 1
+        self._new_messages: deque[StoredMessage] = deque()  # those with priority 0, in order
+        # (priority, seq, message) for all other ready messages.
+        self._ready_heap: list[tuple[int, int, StoredMessage]] = []
+        self._delayed_heap: list[tuple[float, int, StoredMessage]] = []  # (due, seq, message)
+        # Keys whose messages wait behind a retry, each with the time at which that is due.
+        self._blocked_keys: dict[str | None, float] = {}
+        self._members: dict[object, bool] = {}  # for each source, whether it needs the queue for itself
+        # The sources that wait for a message, the longest waiting first.
+        self._waiters: dict[object, asyncio.Future[None]] = {}
+        self._timer: asyncio.TimerHandle | None = None  # for the earliest delayed message
+        self._largest_size = 1  # in bytes, of all messages so far; with it, `take` can often skip adding up sizes
 
     def __len__(self) -> int:
         """The number of ready and delayed messages, without current deliveries."""
-        return len(self._fresh) + len(self._returned) + len(self._delayed)
+        return len(self._new_messages) + len(self._ready_heap) + len(self._delayed_heap)
 
     @property
     def ready(self) -> bool:
         """Whether a source could take a message now."""
-        return bool(self._fresh or self._returned or (self._delayed and self._delayed[0][0] <= self.clock()))
+        return bool(
+            self._new_messages or self._ready_heap or (self._delayed_heap and self._delayed_heap[0][0] <= self.clock())
+        )
 
-    def first_ready(self) -> list[Stored]:
-        """Return the first of the new, of the returned, and of the delayed messages that are due."""
-        due = [entry for entry in self._delayed[:1] if entry[0] <= self.clock()]
-        fresh = [self._fresh[0]] if self._fresh else []
-        return fresh + [entry[2] for entry in (*self._returned[:1], *due)]
+    def first_ready(self) -> list[StoredMessage]:
+        """Return the first message of the deque, the first of the ready heap, and the first delayed one if it
+        is due.
+        """
+        due = [entry for entry in self._delayed_heap[:1] if entry[0] <= self.clock()]
+        first_new = [self._new_messages[0]] if self._new_messages else []
+        return first_new + [entry[2] for entry in (*self._ready_heap[:1], *due)]
 
     # Messages
 
-    def put(self, stored: Stored, due: float | None = None) -> None:
+    def put(self, stored: StoredMessage, due: float | None = None) -> None:
         """Add a new message, for now or for `due`, by `clock`."""
-        if stored.size > self._largest:
-            self._largest = stored.size
+        if stored.size > self._largest_size:
+            self._largest_size = stored.size
         if due is not None:
-            heappush(self._delayed, (due, stored.seq, stored))
+            heappush(self._delayed_heap, (due, stored.seq, stored))
             self._set_timer()
             return
         if stored.priority:
-            heappush(self._returned, (stored.priority, stored.seq, stored))
+            heappush(self._ready_heap, (stored.priority, stored.seq, stored))
         else:
-            self._fresh.append(stored)
-        if self._waiting:
+            self._new_messages.append(stored)
+        if self._waiters:
             self.wake()
 
-    def put_back(self, stored: Stored, due: float | None = None) -> None:
+    def requeue(self, stored: StoredMessage, due: float | None = None) -> None:
         """Put a delivered message back to its former position, at once or at `due`."""
         if due is not None:
             self.put(stored, due)
             return
-        heappush(self._returned, (stored.priority, stored.seq, stored))
-        if self._waiting:
+        heappush(self._ready_heap, (stored.priority, stored.seq, stored))
+        if self._waiters:
             self.wake()
 
-    def hold(self, key: str | None, due: float) -> None:
-        """Delay the messages of a key until `due`, when they are taken. They become due together, and so keep their
-        order."""
-        self._held[key] = due
+    def block_key(self, key: str | None, due: float) -> None:
+        """Block a key until `due`.
 
-    def retries(self) -> list[tuple[Stored, float, bool]]:
-        """Return the waiting retries, each with its time and whether it holds its key."""
-        failed = [(stored, due) for due, _, stored in sorted(self._delayed) if stored.attempt or stored.last_error]
-        return [(stored, due, self._held.get(stored.key) == due) for stored, due in failed]
+        `take` then delays its messages. They become due together, and so keep their order.
+        """
+        self._blocked_keys[key] = due
+
+    def retries(self) -> list[tuple[StoredMessage, float, bool]]:
+        """Return the waiting retries, each with its due time and whether it blocks its key."""
+        failed = [(stored, due) for due, _, stored in sorted(self._delayed_heap) if stored.attempt or stored.last_error]
+        return [(stored, due, self._blocked_keys.get(stored.key) == due) for stored, due in failed]
 
     def retry_now(self, message_ids: Collection[str]) -> int:
         """Make these retries due, with the messages behind them. Return their number."""
-        chosen = [(stored, holds) for stored, _, holds in self.retries() if stored.message_id in message_ids]
-        freed = {(stored.key, self._held.pop(stored.key, None)) for stored, holds in chosen if holds}
-        behind = {seq for due, seq, stored in self._delayed if (stored.key, due) in freed}
-        for stored, _ in chosen:
+        retries = [(stored, blocks_key) for stored, _, blocks_key in self.retries() if stored.message_id in message_ids]
+        unblocked = {
+            (stored.key, self._blocked_keys.pop(stored.key, None)) for stored, blocks_key in retries if blocks_key
+        }
+        behind = {seq for due, seq, stored in self._delayed_heap if (stored.key, due) in unblocked}
+        for stored, _ in retries:
             stored.due = self.clock()
-        for stored in self.remove(behind | {stored.seq for stored, _ in chosen}):
-            self.put_back(stored)
-        return len(chosen)
+        for stored in self.remove(behind | {stored.seq for stored, _ in retries}):
+            self.requeue(stored)
+        return len(retries)
 
-    def take_out(self, seqs: set[int], due: float | None = None) -> list[Stored]:
-        """Like `remove`, for messages that end or get another time. A key that one of them holds is then free, or is
-        held until `due`."""
-        holders: dict[str | None, int] = {}
-        for until, seq, stored in sorted(self._delayed) if self._held else ():
-            if self._held.get(stored.key) == until:
-                holders.setdefault(stored.key, seq)
-        freed = {key: self._held.pop(key) for key, seq in holders.items() if seq in seqs}
-        gone = self.remove(seqs)
-        behind = {seq for until, seq, stored in self._delayed if freed.get(stored.key) == until}
+    def remove_and_unblock(self, seqs: set[int], due: float | None = None) -> list[StoredMessage]:
+        """Like `remove`, for messages that end or get another time.
+
+        A key that one of them blocks is then free, or stays blocked until `due`.
+        """
+        blockers: dict[str | None, int] = {}  # for each blocked key, the sequence number of the retry that blocks it
+        for due_at, seq, stored in sorted(self._delayed_heap) if self._blocked_keys else ():
+            if self._blocked_keys.get(stored.key) == due_at:
+                blockers.setdefault(stored.key, seq)
+        unblocked = {key: self._blocked_keys.pop(key) for key, seq in blockers.items() if seq in seqs}
+        removed = self.remove(seqs)
+        behind = {seq for due_at, seq, stored in self._delayed_heap if unblocked.get(stored.key) == due_at}
         if due is not None:
-            self._held.update(dict.fromkeys(freed, due))
+            self._blocked_keys.update(dict.fromkeys(unblocked, due))
         for stored in self.remove(behind) if behind else ():
-            self.put_back(stored, due)
-        return gone
+            self.requeue(stored, due)
+        return removed
 
-    def copy_from(self, other: Queue) -> int:
+    def copy_from(self, other: MemoryQueue) -> int:
         """Add copies of the messages of another queue. Return their bytes."""
-        dues = {seq: due for due, seq, _ in other._delayed}
+        due_times = {seq: due for due, seq, _ in other._delayed_heap}
         messages = other.waiting_messages()
         for stored in messages:
-            self.put(copy(stored), dues.get(stored.seq))
+            self.put(copy(stored), due_times.get(stored.seq))
         return sum(stored.size for stored in messages)
 
-    def take(self, limit: int, max_bytes: int) -> list[Stored]:
+    def take(self, limit: int, max_bytes: int) -> list[StoredMessage]:
         """Take up to `limit` messages with at most `max_bytes` together. A larger message comes alone."""
-        if self._delayed:
-            self._promote()
-        fresh = self._fresh
-        count = min(limit, len(fresh))
-        if self._returned or self._held or count * self._largest > max_bytes:
+        if self._delayed_heap:
+            self._promote_due()
+        new_messages = self._new_messages
+        count = min(limit, len(new_messages))
+        if self._ready_heap or self._blocked_keys or count * self._largest_size > max_bytes:
             return self._take_merged(limit, max_bytes)
-        popleft = fresh.popleft
+        popleft = new_messages.popleft
         return [popleft() for _ in range(count)]
 
-    def _take_merged(self, limit: int, max_bytes: int) -> list[Stored]:
-        fresh = self._fresh
-        returned = self._returned
-        taken: list[Stored] = []
-        room = max_bytes
-        while len(taken) < limit and (fresh or returned):
-            from_heap = bool(returned) and (not fresh or returned[0][:2] < (0, fresh[0].seq))
-            first = returned[0][2] if from_heap else fresh[0]
-            due = self._held.get(first.key)
-            if due is None and (room := room - first.size) < 0 and taken:
+    def _take_merged(self, limit: int, max_bytes: int) -> list[StoredMessage]:
+        """Like `take`, but merge the deque and the ready heap, add up sizes, and delay the messages of blocked keys."""
+        new_messages = self._new_messages
+        ready_heap = self._ready_heap
+        taken: list[StoredMessage] = []
+        bytes_left = max_bytes
+        while len(taken) < limit and (new_messages or ready_heap):
+            from_heap = bool(ready_heap) and (not new_messages or ready_heap[0][:2] < (0, new_messages[0].seq))
+            first = ready_heap[0][2] if from_heap else new_messages[0]
+            due = self._blocked_keys.get(first.key)
+            if due is None and (bytes_left := bytes_left - first.size) < 0 and taken:
                 break
             if from_heap:
-                heappop(returned)
+                heappop(ready_heap)
             else:
-                fresh.popleft()
+                new_messages.popleft()
             if due is None:
                 taken.append(first)
             else:
-                heappush(self._delayed, (due, first.seq, first))
+                heappush(self._delayed_heap, (due, first.seq, first))
         return taken
 
     @property
@@ -246,40 +267,47 @@ class Queue:
         """The sources that share this queue."""
         return list(self._members)
 
-    def waiting_messages(self) -> list[Stored]:
+    def waiting_messages(self) -> list[StoredMessage]:
         """Return all waiting messages in delivery order, the delayed ones last."""
-        ready = [(0, s.seq, s) for s in self._fresh] + self._returned
-        return [entry[2] for entry in sorted(ready)] + [entry[2] for entry in sorted(self._delayed)]
+        ready = [(0, stored.seq, stored) for stored in self._new_messages] + self._ready_heap
+        return [entry[2] for entry in sorted(ready)] + [entry[2] for entry in sorted(self._delayed_heap)]
 
     def not_due(self, now: float) -> set[int]:
-        """Return the numbers of the messages whose time has not come. Those behind a held key are due."""
-        later = [(stored, due) for due, _, stored in self._delayed if due > now]
-        return {one.seq for one, due in later if one.attempt or one.last_error or self._held.get(one.key) != due}
+        """Return the sequence numbers of the messages whose time has not come.
 
-    def remove(self, seqs: set[int]) -> list[Stored]:
+        Those behind a blocked key count as due.
+        """
+        later = [(stored, due) for due, _, stored in self._delayed_heap if due > now]
+        return {
+            stored.seq
+            for stored, due in later
+            if stored.attempt or stored.last_error or self._blocked_keys.get(stored.key) != due
+        }
+
+    def remove(self, seqs: set[int]) -> list[StoredMessage]:
         """Remove these messages, ready or delayed. Return those that were here."""
-        gone = [stored for stored in self.waiting_messages() if stored.seq in seqs]
-        if gone:
-            self._fresh = deque(s for s in self._fresh if s.seq not in seqs)
-            self._returned = sorted(e for e in self._returned if e[1] not in seqs)
-            self._delayed = sorted(e for e in self._delayed if e[1] not in seqs)
-        return gone
+        removed = [stored for stored in self.waiting_messages() if stored.seq in seqs]
+        if removed:
+            self._new_messages = deque(stored for stored in self._new_messages if stored.seq not in seqs)
+            self._ready_heap = sorted(entry for entry in self._ready_heap if entry[1] not in seqs)
+            self._delayed_heap = sorted(entry for entry in self._delayed_heap if entry[1] not in seqs)
+        return removed
 
     # Members and waiting
 
-    def join(self, member: object, alone: bool) -> None:
-        """Add a source. The first one that must be `alone` owns the queue until it leaves."""
-        self._members[member] = alone
-        if alone and self.owner is None:
+    def join(self, member: object, is_exclusive: bool) -> None:
+        """Add a source. The first exclusive one owns the queue until it leaves."""
+        self._members[member] = is_exclusive
+        if is_exclusive and self.owner is None:
             self.owner = member
 
     def leave(self, member: object) -> None:
-        """Remove a source. If it owned the queue, the longest waiting one that must be alone takes over."""
+        """Remove a source. If it owned the queue, the longest waiting exclusive one takes over."""
         self._members.pop(member, None)
         self.in_work.pop(member, None)
         self.interrupt(member)
         if self.owner is member:
-            self.owner = next((m for m, alone in self._members.items() if alone), None)
+            self.owner = next((candidate for candidate, is_exclusive in self._members.items() if is_exclusive), None)
         self.wake()
 
     def serves(self, member: object) -> bool:
@@ -289,190 +317,197 @@ class Queue:
     async def wait(self, member: object) -> None:
         """Wait until there may be a message for this source, or until it is interrupted."""
         waiter = asyncio.get_running_loop().create_future()
-        self._waiting[member] = waiter
+        self._waiters[member] = waiter
         self._set_timer()
         try:
             await waiter
         finally:
-            if self._waiting.get(member) is waiter:
-                del self._waiting[member]
+            if self._waiters.get(member) is waiter:
+                del self._waiters[member]
 
     def interrupt(self, member: object) -> None:
         """End the wait of a source."""
-        waiter = self._waiting.pop(member, None)
+        waiter = self._waiters.pop(member, None)
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
     def wake(self) -> None:
         """Wake the longest waiting source if there is a message. A source that has taken some calls it for the next."""
-        if not self._waiting or not (self._fresh or self._returned):
+        if not self._waiters or not (self._new_messages or self._ready_heap):
             return
-        member = self.owner if self.owner is not None else next(iter(self._waiting))
+        member = self.owner if self.owner is not None else next(iter(self._waiters))
         self.interrupt(member)
 
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._delayed and self._waiting:
-            pause = max(0.0, self._delayed[0][0] - self.clock())
-            self._timer = asyncio.get_running_loop().call_later(pause, self._on_timer)
+        if self._delayed_heap and self._waiters:
+            delay = max(0.0, self._delayed_heap[0][0] - self.clock())
+            self._timer = asyncio.get_running_loop().call_later(delay, self._on_timer)
 
     def _on_timer(self) -> None:
         # A timer may be early by the resolution of the loop's clock. Then nothing is due, and it is set again.
         self._timer = None
-        self._promote()
+        self._promote_due()
         self.wake()
         self._set_timer()
 
-    def _promote(self) -> None:
-        delayed = self._delayed
+    def _promote_due(self) -> None:
+        """Move the delayed messages that are due to the ready heap, and unblock their keys."""
+        delayed = self._delayed_heap
         now = self.clock()
         while delayed and delayed[0][0] <= now:
             stored = heappop(delayed)[2]
-            if self._held and self._held.get(stored.key, now) <= now:
-                self._held.pop(stored.key, None)
-            heappush(self._returned, (stored.priority, stored.seq, stored))
+            if self._blocked_keys and self._blocked_keys.get(stored.key, now) <= now:
+                self._blocked_keys.pop(stored.key, None)
+            heappush(self._ready_heap, (stored.priority, stored.seq, stored))
 
 
-class Store:
-    """All topics of one memory broker, or of all brokers with one name."""
+class MemoryStore:
+    """The topics and all other state of one memory broker, or of all brokers with one name."""
 
     __slots__ = (
         "__weakref__",
-        "_connections",
+        "_capacity_freed",
+        "_connection_count",
+        "_last_seq",
         "_loop",
-        "_made_room",
-        "_seq",
         "bytes",
         "clock",
         "count",
         "jobs",
         "marks",
+        "next_tag",
+        "publish_lock",
         "rates",
         "rules",
         "schedules",
-        "tag",
         "topics",
         "tracked",
-        "turn",
         "unique",
     )
 
     def __init__(self) -> None:
-        self.unique: dict[tuple[str, str], _UniqueKey] = {}
-        self.topics: dict[str, dict[str, Queue]] = {}
+        self.unique: dict[tuple[str, str], _UniqueKeyState] = {}  # by topic and unique key
+        self.topics: dict[str, dict[str, MemoryQueue]] = {}  # the queues by topic and group
         self.clock = clock
-        self.schedules: dict[str, float] = {}
-        self.rules: dict[str, str] = {}
+        self.schedules: dict[str, float] = {}  # for each schedule, the time up to which it has fired
+        self.rules: dict[str, str] = {}  # for each schedule, the text of its rule
         self.rates = MemoryRates()
-        self.marks: dict[tuple[str, str], Any] = {}
+        self.marks: dict[tuple[str, str], Any] = {}  # the `Mark` of each consumer and message id
         self.jobs = JobTable()
-        self.tracked: dict[str, Any] = {}
-        self.count = 0
-        self.bytes = 0
-        self.turn = asyncio.Lock()
-        self._made_room: asyncio.Future[None] | None = None
-        self.tag = 0  # the number of the next delivery, over all sources
-        self._seq = 0
-        self._connections = 0
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.tracked: dict[str, Any] = {}  # the `TrackedRow` of each receipt and message id
+        self.count = 0  # of stored messages, once per group, including those in flight
+        self.bytes = 0  # the sum of their sizes
+        self.publish_lock = asyncio.Lock()  # publishers that wait for capacity queue up here
+        self._capacity_freed: asyncio.Future[None] | None = None  # what the first of them awaits
+        self.next_tag = 0  # the number of the next delivery, over all sources
+        self._last_seq = 0  # the sequence number of the latest message
+        self._connection_count = 0  # of open connections
+        self._loop: asyncio.AbstractEventLoop | None = None  # the event loop of the connections
 
-    def enter(self) -> None:
+    def add_connection(self) -> None:
         """Count a connection. Raises `BrokerRefused` if another event loop has one, because there are no locks here."""
         loop = asyncio.get_running_loop()
-        if self._connections and self._loop is not loop:
+        if self._connection_count and self._loop is not loop:
             raise BrokerRefused("this memory broker is in use by another event loop; give each loop one of its own")
         if self._loop is not loop:
             self._loop = loop
-            self.turn = asyncio.Lock()
-            self._made_room = None
-        self._connections += 1
+            self.publish_lock = asyncio.Lock()
+            self._capacity_freed = None
+        self._connection_count += 1
 
-    def leave(self) -> None:
-        self._connections -= 1
+    def remove_connection(self) -> None:
+        self._connection_count -= 1
 
     # Topics and their queues
 
-    def queues(self, name: str) -> dict[str, Queue]:
+    def queues(self, name: str) -> dict[str, MemoryQueue]:
         """Return the queues of a topic by group. Without subscribers, there is one under the empty name."""
         queues = self.topics.get(name)
         if queues is None:
-            queues = {UNCLAIMED: Queue(name, UNCLAIMED, self.clock)}
+            queues = {NO_GROUP: MemoryQueue(name, NO_GROUP, self.clock)}
             self.topics[name] = queues
         return queues
 
-    def register(self, name: str, group: str) -> Queue:
+    def register(self, name: str, group: str) -> MemoryQueue:
         """Return the queue of `group`. It is created if needed. The topic's first group takes over earlier messages."""
         queues = self.queues(name)
         queue = queues.get(group)
         if queue is None:
-            queue = queues.pop(UNCLAIMED, None) or Queue(name, group, self.clock)
+            queue = queues.pop(NO_GROUP, None) or MemoryQueue(name, group, self.clock)
             queue.group = group
             queues[group] = queue
         return queue
 
     def register_all(self, name: str, groups: Sequence[str]) -> None:
         """Register groups together. If they are the topic's first ones, each gets the earlier messages."""
-        kept = self.queues(name).get(UNCLAIMED)
+        without_group = self.queues(name).get(NO_GROUP)
         for group in groups:
             queue = self.register(name, group)
-            if kept is not None and queue is not kept:
-                self.bytes += queue.copy_from(kept)
-                self.count += len(kept)
+            if without_group is not None and queue is not without_group:
+                self.bytes += queue.copy_from(without_group)
+                self.count += len(without_group)
 
     def has_groups(self, name: str) -> bool:
         """Return whether this topic has a group."""
-        return any(group != UNCLAIMED for group in self.topics.get(name, ()))
+        return any(group != NO_GROUP for group in self.topics.get(name, ()))
 
-    def withdraw(self, name: str, group: str, leave: bool) -> int:
-        """Remove a group and its waiting messages. `leave`: the topic keeps new messages for the next group."""
+    def withdraw(self, name: str, group: str, keep_topic: bool) -> int:
+        """Remove a group and its waiting messages. `keep_topic`: the topic keeps new messages for the next group."""
         queue = self.topics.get(name, {}).pop(group, None)
         if queue is None:
             return 0
-        gone = queue.remove({stored.seq for stored in queue.waiting_messages()})
-        self.free(len(gone), sum(stored.size for stored in gone))
+        removed = queue.remove({stored.seq for stored in queue.waiting_messages()})
+        self.free(len(removed), sum(stored.size for stored in removed))
         if not self.topics[name]:
-            if leave:
-                self.topics[name] = {UNCLAIMED: Queue(name, UNCLAIMED, self.clock)}
+            if keep_topic:
+                self.topics[name] = {NO_GROUP: MemoryQueue(name, NO_GROUP, self.clock)}
             else:
                 del self.topics[name]
-        return len(gone)
+        return len(removed)
 
     # Messages
 
-    def add(self, message: Outgoing, size: int, stamp: float) -> None:
+    def add(self, message: Outgoing, size: int, timestamp: float) -> None:
         """Store one message for every group of its topic."""
         due = self.clock() + message.delay if message.delay > 0 else None
-        self._put(message, size, stamp, None, due)
+        self._put(message, size, timestamp, None, due)
 
-    def add_unique(self, message: Outgoing, size: int, stamp: float, unique: Unique, dry: bool = False) -> Placed:
+    def add_unique(
+        self, message: Outgoing, size: int, timestamp: float, unique: Unique, dry_run: bool = False
+    ) -> Placed:
         """Store one message for each group for which none with its unique key waits, or replace those that do.
-        With `dry`, only return the answer."""
+
+        With `dry_run`, store nothing, and only return how the message would be placed.
+        """
         now = self.clock()
         replaces = unique.if_waiting == "replace"
-        seqs, identity, until = self.unique.get((message.name, unique.key), _UniqueKey(set()))
+        seqs, latest_id, window_ends_at = self.unique.get((message.name, unique.key), _UniqueKeyState(set()))
         queues = list(self.topics.get(message.name, {}).values()) if seqs else []
-        waiting = [(queue, one) for queue in queues for one in queue.waiting_messages() if one.seq in seqs]
-        untried = [(queue, one) for queue, one in waiting if not one.attempt and not replaces]
-        served = {queue for queue, one in untried if not has_expired(one.headers, wall_time())}
-        expired = {queue for queue, one in untried if one.message_id == identity} - served
+        waiting = [(queue, stored) for queue in queues for stored in queue.waiting_messages() if stored.seq in seqs]
+        unattempted = [(queue, stored) for queue, stored in waiting if not stored.attempt and not replaces]
+        # The queues that need no new message, because a valid one waits there.
+        covered = {queue for queue, stored in unattempted if not has_expired(stored.headers, wall_time())}
+        expired = {queue for queue, stored in unattempted if stored.message_id == latest_id} - covered
         if expired and len(expired) == len(queues):
-            until = 0.0
-        serves_all = bool(served) and len(served) == len(queues)
-        placed = placement(unique, message.message_id, identity, bool(waiting), serves_all, until > now)
-        unique.replaced = tuple({one.message_id for _, one in waiting}) if replaces else ()
-        if dry or placed.how == "kept":
+            window_ends_at = 0.0
+        covers_all = bool(covered) and len(covered) == len(queues)
+        placed = placement(unique, message.message_id, latest_id, bool(waiting), covers_all, window_ends_at > now)
+        unique.replaced = tuple({stored.message_id for _, stored in waiting}) if replaces else ()
+        if dry_run or placed.how == "kept":
             return placed
         if replaces:
             self.remove(message.name, seqs)
-        self.add(message, size, stamp)
-        for queue in served:
-            if queue.remove({self._seq}):
+        self.add(message, size, timestamp)
+        for queue in covered:
+            if queue.remove({self._last_seq}):
                 self.free(1, size)
-        may_wait = {self._seq, *(one.seq for _, one in waiting), *(seqs & _in_work(queues))}  # a retry waits again
-        until = now + unique.window if unique.window else 0.0
-        self.unique[message.name, unique.key] = _UniqueKey(may_wait, message.message_id, until)
+        # A message in flight may wait again, as a retry.
+        may_wait = {self._last_seq, *(stored.seq for _, stored in waiting), *(seqs & _seqs_in_flight(queues))}
+        window_ends_at = now + unique.window if unique.window else 0.0
+        self.unique[message.name, unique.key] = _UniqueKeyState(may_wait, message.message_id, window_ends_at)
         self._forget_unused_keys(now)
         return placed
 
@@ -480,73 +515,79 @@ class Store:
         """Once unique keys far outnumber messages, remove those without a window or a waiting message."""
         if len(self.unique) <= 2 * self.count + 1000:
             return
-        for (name, key), known in list(self.unique.items()):
-            if known.until <= now and not self.waiting(name, known.seqs):
+        for (name, key), state in list(self.unique.items()):
+            if state.window_ends_at <= now and not self.any_waiting(name, state.seqs):
                 del self.unique[name, key]
 
-    def chosen(self, name: str, message_id: str | None, unique_key: str | None) -> set[int]:
-        """Return the numbers of the waiting messages with this id or unique key."""
+    def find_seqs(self, name: str, message_id: str | None, unique_key: str | None) -> set[int]:
+        """Return the sequence numbers of the waiting messages with this id or unique key."""
         if unique_key is not None:
-            return self.unique.get((name, unique_key), _UniqueKey(set())).seqs
+            return self.unique.get((name, unique_key), _UniqueKeyState(set())).seqs
         queues = self.topics.get(name, {}).values()
-        return {one.seq for queue in queues for one in queue.waiting_messages() if one.message_id == message_id}
+        return {
+            stored.seq for queue in queues for stored in queue.waiting_messages() if stored.message_id == message_id
+        }
 
-    def waiting(self, name: str, seqs: set[int]) -> bool:
+    def any_waiting(self, name: str, seqs: set[int]) -> bool:
         """Return whether one of these messages waits for any group."""
         queues = self.topics.get(name, {}).values()
         return any(stored.seq in seqs for queue in queues for stored in queue.waiting_messages())
 
     def cancel(self, name: str, message_id: str | None, unique_key: str | None) -> bool:
         """Remove a waiting message, and end the window of its unique key. Return whether there was one."""
-        if not self.remove(name, self.chosen(name, message_id, unique_key)):
+        if not self.remove(name, self.find_seqs(name, message_id, unique_key)):
             return False
         if unique_key is not None:
             del self.unique[name, unique_key]
         else:
             self.unique = {
-                key: one for key, one in self.unique.items() if (key[0], one.message_id) != (name, message_id)
+                key: state for key, state in self.unique.items() if (key[0], state.message_id) != (name, message_id)
             }
         return True
 
     def remove(self, name: str, seqs: set[int]) -> bool:
         """Remove these messages wherever they wait. Return whether there were any."""
-        gone = [stored for queue in self.topics.get(name, {}).values() for stored in queue.take_out(seqs)]
-        self.free(len(gone), sum(stored.size for stored in gone))
-        return bool(gone)
+        removed = [stored for queue in self.topics.get(name, {}).values() for stored in queue.remove_and_unblock(seqs)]
+        self.free(len(removed), sum(stored.size for stored in removed))
+        return bool(removed)
 
     def reschedule(self, name: str, seqs: set[int], delay: float) -> bool:
         """Deliver these waiting messages in `delay` seconds. Return whether there were any."""
-        moved = False
+        has_moved = False
         due = self.clock() + delay if delay else None
         for queue in self.topics.get(name, {}).values():
-            for stored in queue.take_out(seqs, due):
+            for stored in queue.remove_and_unblock(seqs, due):
                 stored.headers = with_due(stored.headers, delay)
                 stored.due = due or self.clock()
-                queue.put_back(stored, due)
-                moved = True
-        return moved
+                queue.requeue(stored, due)
+                has_moved = True
+        return has_moved
 
-    def discard(self, queue: Queue, removal: Removal, dead_letter: str | None) -> list[str]:
+    def discard(self, queue: MemoryQueue, removal: Removal, dead_letter: str | None) -> list[str]:
         """Remove waiting messages of one queue, and end the windows of their unique keys. Return their ids."""
-        gone = queue.take_out({one.seq for one in queue.waiting_messages() if removal.takes(one.message_id)})
-        for stored in gone:
+        removed = queue.remove_and_unblock(
+            {stored.seq for stored in queue.waiting_messages() if removal.takes(stored.message_id)}
+        )
+        for stored in removed:
             if removal.letter is None or dead_letter is None:
                 self.free(1, stored.size)
             else:
-                self.bury(stored, stored.attempt, queue, dead_letter, removal.outcome(stored.last_error))
-        self.end_windows(queue.name, {stored.message_id for stored in gone})
-        return [stored.message_id for stored in gone]
+                self.dead_letter(stored, stored.attempt, queue, dead_letter, removal.outcome(stored.last_error))
+        self.end_windows(queue.name, {stored.message_id for stored in removed})
+        return [stored.message_id for stored in removed]
 
     def end_windows(self, name: str, message_ids: set[str]) -> None:
-        """End the windows that these messages have begun."""
-        for key, (seqs, identity, _) in self.unique.items():
-            if key[0] == name and identity in message_ids:
-                self.unique[key] = _UniqueKey(seqs, identity)
+        """End the time windows of unique keys that these messages have started."""
+        for key, (seqs, latest_id, _) in self.unique.items():
+            if key[0] == name and latest_id in message_ids:
+                self.unique[key] = _UniqueKeyState(seqs, latest_id)
 
-    def bury(self, stored: Stored, attempt: int, queue: Queue, name: str, outcome: DeadLetter) -> None:
-        """Move a message of `queue` that failed at `attempt` to the dead letters at `name`.
+    def dead_letter(
+        self, stored: StoredMessage, attempt: int, queue: MemoryQueue, name: str, outcome: DeadLetter
+    ) -> None:
+        """Move a message of `queue` that failed at `attempt` to the dead-letter queue `name`.
 
-        The limits do not apply. Its room is already taken, and settling must not wait.
+        The limits do not apply. Its capacity is already taken, and settling must not wait.
         """
         headers = dead_letter_headers(
             stored.headers,
@@ -565,75 +606,83 @@ class Store:
         self._put(letter, stored.size, stored.timestamp, None, None)
         self.free(1, stored.size)
 
-    def unbury(self, letter: Stored) -> bool:
+    def requeue_dead_letter(self, letter: StoredMessage) -> bool:
         """Put a dead letter back to its origin, for the group that failed. Return False if the origin is unknown."""
         # Anyone can publish here, so the headers may not be text.
-        name, group = (_text(letter.headers.raw(header)) for header in (ORIGIN, ORIGIN_GROUP))
+        name, group = (_decode_or_empty(letter.headers.raw(header)) for header in (ORIGIN, ORIGIN_GROUP))
         if not name or not group:
             return False
-        again = Outgoing(
+        message = Outgoing(
             name=name, body=letter.body, message_id=letter.message_id, key=letter.key,
             headers=original_headers(letter.headers), priority=letter.priority,
         )  # fmt: skip
-        self._put(again, letter.size, wall_time(), [self.register(name, group)], None)
+        self._put(message, letter.size, wall_time(), [self.register(name, group)], None)
         return True
 
     def _put(
-        self, message: Outgoing, size: int, stamp: float, queues: Iterable[Queue] | None, due: float | None
+        self, message: Outgoing, size: int, timestamp: float, queues: Iterable[MemoryQueue] | None, due: float | None
     ) -> None:
-        """Store a message in these queues. None: in those of its name."""
-        self._seq += 1
+        """Store a message in these queues, or with None in all queues of its topic."""
+        self._last_seq += 1
         may_ask = message.headers is not NO_HEADERS and REPLY_TO in message.headers
         may_expire = message.headers is not NO_HEADERS and EXPIRES in dict(message.headers.pairs)
         for queue in self.queues(message.name).values() if queues is None else queues:
-            stored = Stored(
-                self._seq, queue.name, message.body, message.message_id, message.key, message.headers,
-                message.priority, stamp, size, may_ask, may_expire, due,
+            stored = StoredMessage(
+                self._last_seq, queue.name, message.body, message.message_id, message.key, message.headers,
+                message.priority, timestamp, size, may_ask, may_expire, due,
             )  # fmt: skip
             queue.put(stored, due)
             self.count += 1
             self.bytes += size
 
-    # Room
+    # Capacity
 
     def free(self, count: int, size: int) -> None:
-        """Note that `count` messages with `size` bytes together are gone."""
+        """Free the capacity of `count` messages with `size` bytes together."""
         self.count -= count
         self.bytes -= size
-        self.nudge()
+        self.wake_publisher()
 
-    def nudge(self) -> None:
-        """Let the waiting publisher check for room again."""
-        if self._made_room is not None and not self._made_room.done():
-            self._made_room.set_result(None)
+    def wake_publisher(self) -> None:
+        """Let the waiting publisher check the capacity again."""
+        if self._capacity_freed is not None and not self._capacity_freed.done():
+            self._capacity_freed.set_result(None)
 
-    async def until_freed(self) -> None:
-        """Wait until a message is gone. Only the holder of `turn` waits here, so publishers are served in order."""
-        self._made_room = asyncio.get_running_loop().create_future()
+    async def wait_for_capacity(self) -> None:
+        """Wait until a message is gone.
+
+        Only the holder of `publish_lock` waits here, so publishers are served in order.
+        """
+        self._capacity_freed = asyncio.get_running_loop().create_future()
         try:
-            await self._made_room
+            await self._capacity_freed
         finally:
-            self._made_room = None
+            self._capacity_freed = None
 
 
-def _text(value: bytes | None) -> str:
+def _decode_or_empty(value: bytes | None) -> str:
     try:
         return (value or b"").decode()
     except UnicodeDecodeError:
         return ""
 
 
-def as_messages(stored: Sequence[Stored]) -> list[Message]:
+def as_messages(messages: Sequence[StoredMessage]) -> list[Message]:
     """Return stored messages for display."""
     return [
         Message(
-            name=s.name, body=s.body, message_id=s.message_id, key=s.key, attempt=s.attempt + 1,
-            timestamp=s.timestamp, raw_headers=s.headers,
+            name=stored.name,
+            body=stored.body,
+            message_id=stored.message_id,
+            key=stored.key,
+            attempt=stored.attempt + 1,
+            timestamp=stored.timestamp,
+            raw_headers=stored.headers,
         )
-        for s in stored
-    ]  # fmt: skip
+        for stored in messages
+    ]
 
 
-def _in_work(queues: list[Queue]) -> set[int]:
-    """Return the numbers of the messages that the sources of these queues hold."""
-    return {seq for queue in queues for numbers in queue.in_work.values() for seq in numbers()}
+def _seqs_in_flight(queues: list[MemoryQueue]) -> set[int]:
+    """Return the sequence numbers of the messages that the sources of these queues have fetched and not yet settled."""
+    return {seq for queue in queues for get_seqs in queue.in_work.values() for seq in get_seqs()}

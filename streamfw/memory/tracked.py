@@ -1,4 +1,6 @@
-"""Tracked messages, in memory."""
+"""The memory broker's store for `Tracked`, which keeps a published message and sends it again until it
+is acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +11,24 @@ import msgspec
 from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedMessages
 from streamfw.message import Message, Outgoing
 
-from .store import Store
+from .store import MemoryStore
 
 
 class TrackedRow(msgspec.Struct):
-    """One message, when it was stored, and when it is due, by the store's clock."""
+    """One tracked message, with when it was stored and when it is due to be sent again, by the store's clock."""
 
     broker: str
     message: Outgoing
-    made: float
+    stored_at: float
     due: float
 
 
 class MemoryTrackedMessages(TrackedMessages):
-    """See `TrackedMessages`."""
+    """Implements `TrackedMessages`. A row's key is the receipt that it waits for, a space, and the message id."""
 
     durable = False
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: MemoryStore) -> None:
         self._clock = store.clock
         self._rows: dict[str, TrackedRow] = store.tracked
 
@@ -36,28 +38,29 @@ class MemoryTrackedMessages(TrackedMessages):
     async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
         unit.at_commit(lambda: self._add(broker, messages, again))
 
-    def _add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+    def _add(self, broker: str, messages: Sequence[Outgoing], resend_after: float) -> None:
         now = self._clock()
-        for one in messages:
-            key = f"{one.headers.get(TRACKED, '1')} {one.message_id}"
-            self._rows.setdefault(key, TrackedRow(broker, one, now, now + again))
+        for message in messages:
+            key = f"{message.headers.get(TRACKED, '1')} {message.message_id}"
+            self._rows.setdefault(key, TrackedRow(broker, message, now, now + resend_after))
 
     async def end(self, ids: Sequence[str]) -> None:
         for key in [key for key, row in self._rows.items() if row.message.message_id in ids]:
             del self._rows[key]
 
     async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
-        for identity, receipt in receipts:
-            self._rows.pop(f"{receipt} {identity}", None)
+        for message_id, receipt in receipts:
+            self._rows.pop(f"{receipt} {message_id}", None)
 
     async def overdue(self) -> Sequence[tuple[str, float]]:
         now = self._clock()
+        # After sorting, the dict keeps the longest time of each broker.
         return list(dict(sorted((row.broker, now - row.due) for row in self._rows.values() if row.due <= now)).items())
 
     async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
         now = self._clock()
-        found = [row for row in self._rows.values() if row.broker == broker and row.due <= now][:limit]
-        for row in found:
+        due_rows = [row for row in self._rows.values() if row.broker == broker and row.due <= now][:limit]
+        for row in due_rows:
             row.due = now + again
         return [
             Message(
@@ -67,9 +70,9 @@ class MemoryTrackedMessages(TrackedMessages):
                 key=row.message.key,
                 raw_headers=row.message.headers,
             )
-            for row in found
+            for row in due_rows
         ]
 
     async def waiting(self) -> tuple[int, float]:
         now = self._clock()
-        return len(self._rows), max((now - row.made for row in self._rows.values()), default=0.0)
+        return len(self._rows), max((now - row.stored_at for row in self._rows.values()), default=0.0)

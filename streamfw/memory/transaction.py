@@ -1,4 +1,4 @@
-"""A transaction of the memory broker. What is published in it is stored when it ends well."""
+"""A transaction of the memory broker. It collects publishes and other effects, and applies them when it commits."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from typing import NamedTuple
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.contracts.store.sql import Undo
-from streamfw.contracts.store.watch import StatementWatch, outlived
+from streamfw.contracts.store.watch import StatementWatch, outlived_handler_error
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import BrokerUnavailable, PublishError
 from streamfw.message import Outgoing, Placed
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals, too_late
 
-from .of_session import OfSession
-from .store import Store
+from .of_session import SessionUnit
+from .store import MemoryStore
 
 
-class _Change(NamedTuple):
+class _MessageChange(NamedTuple):
     """A new delay for a waiting message, or its cancellation if `delay` is None."""
 
     name: str
@@ -27,22 +27,34 @@ class _Change(NamedTuple):
     unique_key: str | None
 
     def cancels(self, name: str, message_id: str | None, unique_key: str | None) -> bool:
-        return self.delay is None and self.names(name, message_id, unique_key)
+        """Return whether this change cancels the given message."""
+        return self.delay is None and self.applies_to(name, message_id, unique_key)
 
-    def names(self, name: str, message_id: str | None, unique_key: str | None) -> bool:
+    def applies_to(self, name: str, message_id: str | None, unique_key: str | None) -> bool:
+        """Return whether this change is about the given message.
+
+        It goes by the unique key if it has one, or else by the id.
+        """
         if self.unique_key is None:
             return (self.name, self.message_id) == (name, message_id)
         return (self.name, self.unique_key) == (name, unique_key)
 
 
 def _identity(message: Outgoing) -> tuple[str, str, str | None]:
+    """Return the name, the id and the unique key by which a `_MessageChange` can refer to a message."""
     return message.name, message.message_id, None if message.unique is None else message.unique.key
 
 
 class MemoryTransaction(UnitOfWork, UniqueMessages):
-    """Has no connection to write through, unless a test gives one. `preview` answers a publish without
-    storing it. Each publish and effect is kept with its `StatementWatch.point`. `store` has the messages that it can
-    cancel."""
+    """A transaction in memory. It has no database connection to write through, unless a test gives one.
+
+    Each publish and effect is kept with its `StatementWatch.point`, a function that returns False once a rollback to a
+    savepoint has undone it.
+
+    - `publisher`: the connection that gets the messages at the commit.
+    - `preview`: returns the error that a publish would get, without storing the message.
+    - `store`: has the waiting messages that the transaction can cancel or reschedule.
+    """
 
     publishes = True
     _cheap_savepoints = True
@@ -56,17 +68,17 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         publisher: Connection,
         connection: object = None,
         preview: Callable[[Outgoing], PublishError | None] = lambda message: None,
-        store: Store | None = None,
+        store: MemoryStore | None = None,
     ) -> None:
         self._preview = preview
         self._store = store
         self.connection = connection
         self._publisher = publisher
         self.watch = StatementWatch()
-        self._published: list[tuple[Outgoing | _Change, Callable[[], bool]]] = []
+        self._steps: list[tuple[Outgoing | _MessageChange, Callable[[], bool]]] = []  # publishes and changes, in order
         self._effects: list[tuple[Callable[[], None], Callable[[], bool]]] = []
-        self._undo: dict[str, Undo] = {}
-        self._over = False
+        self._undo: dict[str, Undo] = {}  # by the name of the savepoint
+        self._has_ended = False
 
     def belongs_to(self, connection: object) -> bool:
         """See `UnitOfWork.belongs_to`."""
@@ -92,71 +104,83 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
-        if self._over:
+        if self._has_ended:
             return too_late(messages)
         if refused := await refusals(self, messages):
             return refused
-        answers = [self._preview(message) for message in messages]
-        placed = [one for one, error in zip(messages, answers, strict=True) if not error and self._place(one)]
-        self._published += [(message, self.watch.point()) for message in placed]
-        return answers if any(answers) else ()
+        errors = [self._preview(message) for message in messages]
+        placed = [
+            message
+            for message, error in zip(messages, errors, strict=True)
+            if not error and self._apply_unique_key(message)
+        ]
+        self._steps += [(message, self.watch.point()) for message in placed]
+        return errors if any(errors) else ()
 
-    def _of_session(self, using: object) -> UnitOfWork | None:
-        is_of_django = hasattr(using, "vendor")  # its commit hooks tell the same
-        if self.loan is None or is_of_django or not self.loan._covers(using):
+    def _unit_of_session(self, using: object) -> UnitOfWork | None:
+        """Return a unit of work for ``using=`` if that is an ORM session in this transaction, or else None."""
+        # A connection of Django needs none, because its commit hooks show a rollback.
+        is_django = hasattr(using, "vendor")
+        if self.loan is None or is_django or not self.loan._covers(using):
             return None
-        return OfSession(self, using)
+        return SessionUnit(self, using)
 
-    def _waiting_messages(self) -> UniqueMessages:
-        return super()._waiting_messages() if self._store is None else self
+    def _unique_messages(self) -> UniqueMessages:
+        return super()._unique_messages() if self._store is None else self
 
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
         """See `UniqueMessages.cancel`."""
-        return await self._change(_Change(name, None, message_id, unique_key))
+        return await self._change(_MessageChange(name, None, message_id, unique_key))
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
         """See `UniqueMessages.reschedule`."""
-        return await self._change(_Change(name, delay, message_id, unique_key))
+        return await self._change(_MessageChange(name, delay, message_id, unique_key))
 
-    async def _change(self, change: _Change) -> bool:
-        if self._over:
-            raise outlived()
+    async def _change(self, change: _MessageChange) -> bool:
+        """Keep a change for the commit. Return False if neither the store nor this transaction has such a message."""
+        if self._has_ended:
+            raise outlived_handler_error()
         await self.join()
         assert self._store is not None
-        which = change.name, change.message_id, change.unique_key
-        is_stored = self._store.waiting(change.name, self._store.chosen(*which)) and not self._has_cancelled(*which)
-        if not is_stored and not any(change.names(*_identity(message)) for message in self._messages()):
+        target = change.name, change.message_id, change.unique_key
+        is_stored = self._store.any_waiting(change.name, self._store.find_seqs(*target)) and not self._has_cancelled(
+            *target
+        )
+        if not is_stored and not any(change.applies_to(*_identity(message)) for message in self._pending_messages()):
             return False
-        self._published.append((change, self.watch.point()))
+        self._steps.append((change, self.watch.point()))
         return True
 
-    def _standing(self) -> list[Outgoing | _Change]:
-        return [step for step, stands in self._published if stands()]
+    def _valid_steps(self) -> list[Outgoing | _MessageChange]:
+        """Return the publishes and changes that no rollback to a savepoint has undone."""
+        return [step for step, is_valid in self._steps if is_valid()]
 
     def _has_cancelled(self, name: str, message_id: str | None, unique_key: str | None) -> bool:
         return any(
-            isinstance(step, _Change) and step.cancels(name, message_id, unique_key) for step in self._standing()
+            isinstance(step, _MessageChange) and step.cancels(name, message_id, unique_key)
+            for step in self._valid_steps()
         )
 
-    def _messages(self) -> list[Outgoing]:
+    def _pending_messages(self) -> list[Outgoing]:
+        """Return the messages that this transaction has published and not cancelled."""
         messages: list[Outgoing] = []
-        for step in self._standing():
-            if isinstance(step, _Change):
+        for step in self._valid_steps():
+            if isinstance(step, _MessageChange):
                 messages = [message for message in messages if not step.cancels(*_identity(message))]
             else:
                 messages.append(step)
         return messages
 
-    def _place(self, message: Outgoing) -> bool:
+    def _apply_unique_key(self, message: Outgoing) -> bool:
         """Apply a unique key to the earlier messages of this transaction. Return False if another message is kept."""
         unique = message.unique
         if unique is None:
             return True
         if unique.placed is not None and self._has_cancelled(message.name, unique.placed.message_id, unique.key):
             unique.placed = Placed("new", message.message_id)
-        for earlier in self._messages():
+        for earlier in self._pending_messages():
             if earlier.name == message.name and earlier.unique is not None and earlier.unique.key == unique.key:
                 replaces = unique.if_waiting == "replace"
                 unique.placed = (
@@ -167,20 +191,20 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         return unique.placed is None or unique.placed.how != "kept"
 
     async def finish(self, outcome: Outcome) -> None:
-        """See `UnitOfWork.finish`."""
-        self._over = True
+        """Commit if the outcome is an `Ack`: apply the publishes and changes in order, and then the effects."""
+        self._has_ended = True
         if isinstance(outcome, Ack):
             messages: list[Outgoing] = []
-            for step in self._standing():
-                if isinstance(step, _Change):
+            for step in self._valid_steps():
+                if isinstance(step, _MessageChange):
                     await self._store_all(messages)
                     messages = []
                     self._apply(step)
                 else:
                     messages.append(step)
             await self._store_all(messages)
-            for effect, stands in self._effects:
-                if stands():
+            for effect, is_valid in self._effects:
+                if is_valid():
                     effect()
 
     async def _store_all(self, messages: list[Outgoing]) -> None:
@@ -188,14 +212,14 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
             if error is not None:
                 raise BrokerUnavailable(f"publishing at the end of a transaction: {error}") from error
 
-    def _apply(self, change: _Change) -> None:
+    def _apply(self, change: _MessageChange) -> None:
         assert self._store is not None
         name, delay, message_id, unique_key = change
         if delay is None:
             self._store.cancel(name, message_id, unique_key)
         else:
-            self._store.reschedule(name, self._store.chosen(name, message_id, unique_key), delay)
+            self._store.reschedule(name, self._store.find_seqs(name, message_id, unique_key), delay)
 
     def end(self) -> None:
         """Refuse later publishes."""
-        self._over = True
+        self._has_ended = True

@@ -1,4 +1,8 @@
-"""Messages and their headers."""
+"""Messages and their headers.
+
+`Message` is what a handler receives, and `Outgoing` is what a broker is given to publish. This module also has the
+names of streamfw's own headers, the functions that build the headers of dead letters, and the generator of message ids.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.util.advice import as_text
+from streamfw.util.advice import text_remedy
 from streamfw.util.clock import wall_time
 from streamfw.util.conversions import exact_text
-from streamfw.util.refusal import Refusal
+from streamfw.util.refusal import UnsupportedMethod
 
 if TYPE_CHECKING:
     from typing import TypeVar
@@ -69,9 +73,9 @@ REPLY_TO: Final = "reply-to"
 """The header with the address to which a request wants its reply."""
 DUE: Final = "streamfw-due"  # seconds since 1970, from which the age counts instead of the timestamp
 EXPIRES: Final = "streamfw-expires"  # the age in seconds at which the message expires
-JOB: Final = "streamfw-job"  # on a unique message that has a record, for the relays of apps without `Jobs`
-STAMP: Final = "streamfw-publish"  # the same in all copies that an outbox or `Tracked` makes of one publish
-SEND: Final = "streamfw-send"  # tells those copies apart
+JOB_HEADER: Final = "streamfw-job"  # on a unique message that has a record, for the relays of apps without `Jobs`
+STAMP_HEADER: Final = "streamfw-publish"  # the same in all copies that an outbox or `Tracked` makes of one publish
+SEND_HEADER: Final = "streamfw-send"  # differs between those copies
 # The additional headers of a dead letter.
 ERROR: Final = "streamfw-error"
 ERROR_TYPE: Final = "streamfw-error-type"
@@ -82,8 +86,10 @@ ORIGIN: Final = "streamfw-origin"
 ORIGIN_GROUP: Final = "streamfw-origin-group"
 """The header of a dead letter with the group that failed."""
 ORIGIN_ATTEMPT: Final = "streamfw-origin-attempt"
-ON_DEAD_LETTER: Final = "on-dead-letter."  # begins the names at which letters wait for ``on_dead_letter=``
-LETTER_TO: Final = "streamfw-letter-to"  # under any other name, a handler has only passed the letter's headers on
+ON_DEAD_LETTER: Final = "on-dead-letter."  # the prefix of the queues in which dead letters wait for ``on_dead_letter=``
+# The header with the queue that a dead letter was sent to. In any other queue the message is no dead letter: a handler
+# has only passed its headers on.
+LETTER_TO: Final = "streamfw-letter-to"
 
 
 class Headers(Mapping[str, str]):
@@ -106,7 +112,7 @@ class Headers(Mapping[str, str]):
             _set_pairs(self, values.pairs)
             return
         items = values.items() if isinstance(values, Mapping) else values
-        _set_pairs(self, tuple((_name(name), _value(name, value)) for name, value in items))
+        _set_pairs(self, tuple((_header_name(name), _header_value(name, value)) for name, value in items))
 
     @classmethod
     def of(cls, pairs: tuple[tuple[str, bytes | None], ...]) -> Headers:
@@ -164,20 +170,22 @@ class Headers(Mapping[str, str]):
         super().__setattr__(name, value)
 
 
-_set_pairs = vars(Headers)["pairs"].__set__
+_set_pairs = vars(Headers)["pairs"].__set__  # sets the slot directly, past the warning of `Headers.__setattr__`
 
 
-def _name(name: object) -> str:
+def _header_name(name: object) -> str:
+    """Return the name of a header as a string. Raises `TypeError` if it is no text, or empty."""
     # A broker's subclass that encodes itself stays, because it holds bytes that are no UTF-8.
     if type(name) is not str and getattr(type(name), "encode", str.encode) is str.encode:
         name = exact_text(name)
     if not isinstance(name, str) or not name:
-        advice = as_text(name) if name else ""
+        advice = text_remedy(name) if name else ""
         raise TypeError(f"a header's name is text and not empty, not {name!r}{advice}")
     return name
 
 
-def _value(name: str, value: object) -> bytes | None:
+def _header_value(name: str, value: object) -> bytes | None:
+    """Return the value of a header as bytes, or None for a null header."""
     if isinstance(value, str):
         try:
             return value.encode("utf-8", "surrogateescape")
@@ -188,20 +196,20 @@ def _value(name: str, value: object) -> bytes | None:
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, Enum):
-        return _value(name, value.value)
-    raise TypeError(f"header {name!r}: a value is text or bytes, not {type(value).__name__}{as_text(value)}")
+        return _header_value(name, value.value)
+    raise TypeError(f"header {name!r}: a value is text or bytes, not {type(value).__name__}{text_remedy(value)}")
 
 
 NO_HEADERS: Final = Headers()
-_AS_JSON: Final = Headers({CONTENT_TYPE: "application/json"})
+_JSON_HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
 ORIGIN_PARTITION: Final = "streamfw-origin-partition"
 """The header of a dead letter with the partition of its original in a log."""
 ORIGIN_OFFSET: Final = "streamfw-origin-offset"
 """The header of a dead letter with the offset of its original in a log."""
 ORIGIN_TIME: Final = "streamfw-origin-time"
-"""In a letter that waits for ``on_dead_letter=``: the timestamp of a message with `Delivery.timed_id`."""
+"""In a dead letter that waits for ``on_dead_letter=``: the timestamp of a message with `Delivery.timed_id`."""
 LETTER_HANDLER_FAILED: Final = "on_dead_letter failed"
-"""The beginning of the error of a letter for which that handler has given up."""
+"""The start of the error of a dead letter on which the ``on_dead_letter=`` handler has given up."""
 FIRST_FAILURE: Final = ". The message had failed: "
 """In such an error, it stands between the failure of that handler and that of the subscriber."""
 DEAD_LETTER_HEADERS: Final = frozenset(
@@ -241,19 +249,24 @@ def dead_letter_headers(
     details: Mapping[str, str] | None = None,
     target: str | None = None,
 ) -> Headers:
-    """Return the headers of a dead letter: the original's, the error, and the origin. `place`: more details of the
-    origin. `details`: those of `DeadLetter`. `target`: the name that the letter is sent to."""
-    told = {ERROR: reason, ERROR_TYPE: error_type, ORIGIN: origin, ORIGIN_GROUP: group, ORIGIN_ATTEMPT: str(attempt)}
-    told |= {**(place or {}), **(details or {})}
-    if origin.startswith(ON_DEAD_LETTER) and ORIGIN in original:  # a letter that goes on keeps its error and origin
-        told = {name: original[name] for name in original if name in DEAD_LETTER_HEADERS and name != LETTER_TO}
-        told.pop(ORIGIN_TIME, None)
+    """Return the headers of a dead letter: the original's, the error, and the origin.
+
+    - `place`: more headers about the origin, such as partition and offset.
+    - `details`: those of `DeadLetter`.
+    - `target`: the name that the dead letter is sent to.
+    """
+    added = {ERROR: reason, ERROR_TYPE: error_type, ORIGIN: origin, ORIGIN_GROUP: group, ORIGIN_ATTEMPT: str(attempt)}
+    added |= {**(place or {}), **(details or {})}
+    # A dead letter that is passed on keeps its error and origin.
+    if origin.startswith(ON_DEAD_LETTER) and ORIGIN in original:
+        added = {name: original[name] for name in original if name in DEAD_LETTER_HEADERS and name != LETTER_TO}
+        added.pop(ORIGIN_TIME, None)
         if reason:
-            told[ERROR] = f"{LETTER_HANDLER_FAILED}: {reason}{FIRST_FAILURE}{told.get(ERROR, '')}"
+            added[ERROR] = f"{LETTER_HANDLER_FAILED}: {reason}{FIRST_FAILURE}{added.get(ERROR, '')}"
     if target:
-        told[LETTER_TO] = target
+        added[LETTER_TO] = target
     # An error's text may contain invalid text, such as a surrogate from a file name. That must not fail here.
-    return original_headers(original).merged({name: value.encode("utf-8", "replace") for name, value in told.items()})
+    return original_headers(original).merged({name: value.encode("utf-8", "replace") for name, value in added.items()})
 
 
 def original_headers(letter: Headers) -> Headers:
@@ -263,8 +276,8 @@ def original_headers(letter: Headers) -> Headers:
 
 
 def with_json_type(headers: Headers) -> Headers:
-    """Return the headers of a body of JSON with its content type, unless they have one."""
-    return headers if CONTENT_TYPE in headers else headers.merged(_AS_JSON)
+    """Return the headers with the content type of JSON, unless they have a content type."""
+    return headers if CONTENT_TYPE in headers else headers.merged(_JSON_HEADERS)
 
 
 def with_due(headers: Headers, delay: float, expires: float | None = None) -> Headers:
@@ -324,11 +337,19 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
         return self.headers.get(CONTENT_TYPE)
 
     if not TYPE_CHECKING:  # The messages of other frameworks have these names.
-        ack = Refusal("a Message has no ack(): it is acknowledged when its handler returns, so remove the call")
-        nack = Refusal("a Message has no nack(): to get it again, write `raise Retry(after=seconds)`")
-        reject = Refusal('a Message has no reject(): write `raise Reject("why")`, or `raise Drop` to discard it')
-        decoded_body = Refusal("a Message has no decoded_body: a parameter such as `order: Order` gets the value")
-        json = Refusal("a Message has no json(): a parameter such as `order: Order` or `body: dict` gets the value")
+        ack = UnsupportedMethod(
+            "a Message has no ack(): it is acknowledged when its handler returns, so remove the call"
+        )
+        nack = UnsupportedMethod("a Message has no nack(): to get it again, write `raise Retry(after=seconds)`")
+        reject = UnsupportedMethod(
+            'a Message has no reject(): write `raise Reject("why")`, or `raise Drop` to discard it'
+        )
+        decoded_body = UnsupportedMethod(
+            "a Message has no decoded_body: a parameter such as `order: Order` gets the value"
+        )
+        json = UnsupportedMethod(
+            "a Message has no json(): a parameter such as `order: Order` or `body: dict` gets the value"
+        )
 
 
 class MessageBatch:
@@ -359,10 +380,10 @@ class MessageBatch:
         nothing is left, the handler is not called.
         """
         kept = [index for index in range(len(self.messages)) if index not in indices]
-        rest = MessageBatch([self.messages[i] for i in kept], [self.values[i] for i in kept])
-        rest.unit = self.unit
-        rest.kept = kept if self.kept is None else [self.kept[i] for i in kept]
-        return rest
+        remaining = MessageBatch([self.messages[i] for i in kept], [self.values[i] for i in kept])
+        remaining.unit = self.unit
+        remaining.kept = kept if self.kept is None else [self.kept[i] for i in kept]
+        return remaining
 
 
 IfWaiting: TypeAlias = Literal["keep", "replace", "reject"]
@@ -407,14 +428,14 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
       (`REPLY_PREFIX`), and for the publishes of an app with ``strict_names=True``.
     - `using`: the caller's own transaction (a `UnitOfWork`), from ``publish(.., using=connection)``.
     - `at_once`: the message is a request. It is sent outside of the handler's transaction, because the handler waits
-      for the answer.
+      for the reply.
     - `reply_timeout`: for a request, the seconds that its sender waits.
     - `stored`: the broker has accepted this body before. The message only moves, as a dead letter or a retry, so
       `Capabilities.max_body` does not apply.
     - `unique`: a `Unique` with the message's unique key, and what to do if a message with that key already waits. It is
       set only for a connection that implements `UniqueMessages`.
     - `is_reply`: the message answers a request, and the request's sender has chosen `name`.
-    - `allow_unroutable`: the app counts the publish as done even if no group gets the message. The broker still answers
+    - `allow_unroutable`: the app counts the publish as done even if no group gets the message. The broker still returns
       `Unroutable`.
     - `original`: for a dead letter, the `Delivery` that has failed. A broker can copy properties from it that are not
       headers.
@@ -438,55 +459,60 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     original: Message | None = None
 
 
-_LONGEST: Final = 1000  # bytes of `LEFT_OUT`, and of a key that always stays
+_MAX_LEFT_OUT_BYTES: Final = 1000  # the length of `LEFT_OUT`; a key up to this length is never removed
 
 
 def lightened(message: Outgoing, over: int) -> Outgoing | None:
-    """Return `message` without its largest headers, at least `over` bytes lighter if possible. A key of more than a
-    thousand bytes is removed last. A dead letter first loses its traceback and place, and keeps its error and origin.
-    `LEFT_OUT` names the removed headers. None: nothing can be removed."""
+    """Return `message` without its largest headers, at least `over` bytes smaller if possible. Return None if nothing
+    can be removed.
+
+    A dead letter first loses its traceback and the place of its error, and keeps its error and origin. A key of more
+    than a thousand bytes is removed last. The header `LEFT_OUT` names what was removed.
+    """
     pairs = message.headers.pairs
-    told = message.headers.raw(LEFT_OUT) or b""
-    names = [told[:_LONGEST].decode("utf-8", "replace")] if told else []
-    may_go = [at for at, (name, _) in enumerate(pairs) if name not in DEAD_LETTER_HEADERS and name != LEFT_OUT]
-    may_go.sort(key=lambda at: _size(*pairs[at]), reverse=True)
-    details = [at for detail in (TRACEBACK, ERROR_PLACE) for at, (name, _) in enumerate(pairs) if name == detail]
-    gone: set[int] = set()
-    freed = len(told)
-    for at in (*details, *may_go):
-        gone.add(at)
-        names.append(pairs[at][0])
-        freed += _size(*pairs[at])
-        if freed - _size(LEFT_OUT, _listed(names)) >= over:
+    already_left_out = message.headers.raw(LEFT_OUT) or b""
+    names = [already_left_out[:_MAX_LEFT_OUT_BYTES].decode("utf-8", "replace")] if already_left_out else []
+    removable = [index for index, (name, _) in enumerate(pairs) if name not in DEAD_LETTER_HEADERS and name != LEFT_OUT]
+    removable.sort(key=lambda index: _header_size(*pairs[index]), reverse=True)
+    details = [index for detail in (TRACEBACK, ERROR_PLACE) for index, (name, _) in enumerate(pairs) if name == detail]
+    removed: set[int] = set()
+    freed = len(already_left_out)
+    for index in (*details, *removable):
+        removed.add(index)
+        names.append(pairs[index][0])
+        freed += _header_size(*pairs[index])
+        if freed - _header_size(LEFT_OUT, _format_left_out(names)) >= over:
             break
     key = message.key
-    if not gone:
-        if key is None or len(key) <= _LONGEST:
+    if not removed:
+        if key is None or len(key) <= _MAX_LEFT_OUT_BYTES:
             return None
         key = None
         names.append("(the key)")
-    kept = [pair for at, pair in enumerate(pairs) if at not in gone and pair[0] != LEFT_OUT]
-    headers = Headers.of((*kept, (LEFT_OUT, _listed(names))))
+    kept = [pair for index, pair in enumerate(pairs) if index not in removed and pair[0] != LEFT_OUT]
+    headers = Headers.of((*kept, (LEFT_OUT, _format_left_out(names))))
     return msgspec.structs.replace(message, key=key, headers=headers)
 
 
-def _size(name: str, value: bytes | None) -> int:
+def _header_size(name: str, value: bytes | None) -> int:
     return len(name) + len(value or b"")
 
 
-def _listed(names: Sequence[str]) -> bytes:
+def _format_left_out(names: Sequence[str]) -> bytes:
+    """Return the value of `LEFT_OUT`: as many of the names as fit, and the number of the others."""
     text = ""
-    for place, name in enumerate(names):
-        more = f"{text}, {name}" if text else name
-        if len(more) > _LONGEST:
-            return f"{text} and {len(names) - place} more".strip().encode("utf-8", "replace")
-        text = more
+    for index, name in enumerate(names):
+        longer = f"{text}, {name}" if text else name
+        if len(longer) > _MAX_LEFT_OUT_BYTES:
+            return f"{text} and {len(names) - index} more".strip().encode("utf-8", "replace")
+        text = longer
     return text.encode("utf-8", "replace")
 
 
-_endings: list[str] = []
-_stamp: tuple[int, str] = (-1, "")
-_LAST = tuple(f"{number:02x}" for number in reversed(range(256)))
+_id_suffixes: list[str] = []  # unused random parts of ids, each with its counter
+_cached_id_prefix: tuple[int, str] = (-1, "")  # the last millisecond, and the start of an id for it
+# Reversed, because `pop` takes from the end.
+_COUNTER_DIGITS = tuple(f"{number:02x}" for number in reversed(range(256)))
 
 
 def new_message_id(now_ms: int | None = None) -> str:
@@ -496,24 +522,28 @@ def new_message_id(now_ms: int | None = None) -> str:
     Random bits are drawn for 256 ids at once, and the time is formatted once per millisecond. Doing both per id would
     cost more than everything else.
     """
-    global _stamp
+    global _cached_id_prefix
     try:
-        ending = _endings.pop()
-    except IndexError:  # asking first would let another thread take the last one
-        noise = secrets.token_hex(8)
-        shared = f"{noise[:3]}-{'89ab'[int(noise[3], 16) & 3]}{noise[4:7]}-{noise[7:]}{secrets.token_hex(1)[0]}"
-        fresh = [shared + last for last in _LAST]
-        ending = fresh.pop()
-        _endings.extend(fresh)
+        suffix = _id_suffixes.pop()
+    except IndexError:  # checking first would let another thread take the last one
+        random_hex = secrets.token_hex(8)
+        # A UUID's variant is one of the digits 8, 9, a and b.
+        shared = (
+            f"{random_hex[:3]}-{'89ab'[int(random_hex[3], 16) & 3]}{random_hex[4:7]}"
+            f"-{random_hex[7:]}{secrets.token_hex(1)[0]}"
+        )
+        suffixes = [shared + counter for counter in _COUNTER_DIGITS]
+        suffix = suffixes.pop()
+        _id_suffixes.extend(suffixes)
     ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
-    stamp = _stamp
-    if stamp[0] != ms:
+    prefix = _cached_id_prefix
+    if prefix[0] != ms:
         text = f"{ms:012x}"
-        stamp = (ms, f"{text[:8]}-{text[8:]}-7")
-        _stamp = stamp
-    return stamp[1] + ending
+        prefix = (ms, f"{text[:8]}-{text[8:]}-7")
+        _cached_id_prefix = prefix
+    return prefix[1] + suffix
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
     # A forked child must not use the same ids as its parent.
-    os.register_at_fork(after_in_child=_endings.clear)
+    os.register_at_fork(after_in_child=_id_suffixes.clear)

@@ -1,4 +1,4 @@
-"""A message on its way to a handler."""
+"""`Delivery`: a message that a source has fetched, with the state that the runtime and the source keep on it."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ class Delivery(Message, gc=False, kw_only=True):
     - `lost`: set by the source when the delivery no longer belongs to this process, for example after an expired lease.
       A lost delivery is not started. If its handler runs, the settlement has no effect.
     - `bundle`: deliveries of different bundles never share a batch. None: they may.
-    - `may_ask`: whether its headers may contain an address for a reply. A source that knows it saves the runtime a look
-      at the headers.
+    - `may_ask`: whether its headers may contain an address for a reply. A source that knows it saves the runtime from
+      decoding the headers.
     - `may_expire`: the same for the header `EXPIRES`.
     - `local_id`: the source has made the id for logs and commands, and a later message may have it too. An inbox treats
       the message as one without an id.
     - `timed_id`: the id is a position that another message can have after the server was restored. The inbox then also
       compares `timestamp`.
     - `last_error`: why it is retried, as one bounded line without passwords, for a source that can store it. The
-      runtime sets it before a `Retry` is settled or noted. Empty if the handler asked for the retry.
+      runtime sets it before a `Retry` is settled or recorded. Empty if the handler asked for the retry.
     - `interrupted`: set by the runtime when a drain or a handover cancels its handler.
     - `has_turn`: set by the runtime when the delivery goes before other fetched ones, as a retry in the process does.
     """

@@ -1,7 +1,7 @@
-"""The ways in which the servers differ beyond the promises, for plain names and default options.
+"""Lists how brokers differ in behaviour that the promises do not cover, for plain names and default options.
 
-A broker states its own in `Broker.differences_of`. ``streamfw check --broker`` and ``docs/brokers/features.md`` show
-them.
+A broker states its own differences in `Broker.differences_of`. ``streamfw check --broker`` and
+``docs/brokers/features.md`` show them.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Final
 
 from streamfw.broker import Broker, Subscription
 from streamfw.contracts.administration import Administration, Retrying
-from streamfw.contracts.broadcasts import seen_from
+from streamfw.contracts.broadcasts import effective_broker
 
 from .promises import standing_of
 
-USUAL: Final = {
+USUAL_BEHAVIOUR: Final = {
     "setup": "none",
     "names": "any text",
     "accepted messages": "stay until every group has handled them",
@@ -32,21 +32,23 @@ USUAL: Final = {
 
 
 def differences(broker: Broker, subscription: Subscription) -> dict[str, str]:
-    """Return the phrases for a subscriber by their subjects. A source object has none, and neither has a broker that
-    states nothing or whose guarantees are unknown."""
+    """Return a phrase for each subject, which describes how the broker behaves for this subscriber.
+
+    The result is empty for a source object, and for a broker that states nothing or whose guarantees are unknown.
+    """
     if subscription.source is not None or standing_of(broker, subscription).unknown:
         return {}
-    stated = seen_from(subscription.name, broker).differences_of(subscription)
+    stated = effective_broker(subscription.name, broker).differences_of(subscription)
     if stated is None:
         return {}
-    found = dict(USUAL)
+    phrases = dict(USUAL_BEHAVIOUR)
     if not broker.offers(Retrying):
-        found["waiting retries"] = "cannot be started early"
+        phrases["waiting retries"] = "cannot be started early"
     if not broker.offers(Administration):
-        found["dlq requeue"] = "is not available"
-    found.update(stated)
+        phrases["dlq requeue"] = "is not available"
+    phrases.update(stated)
     if subscription.ordered_by is None:
-        del found["order of a key"]
+        del phrases["order of a key"]
     if subscription.batch is None:
-        del found["a batch"]
-    return found
+        del phrases["a batch"]
+    return phrases

@@ -1,4 +1,7 @@
-"""The moment from which the age of a message counts."""
+"""Finds when messages became due.
+
+Their age counts from that moment, which is later than the publish if they were delayed.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +14,26 @@ from streamfw.errors import ArgumentError
 from streamfw.message import DUE, Headers, Message
 from streamfw.message.delivery import Delivery
 
-_DECODED: Final = 1000  # messages whose headers one call decodes at most
+_MAX_DECODED: Final = 1000  # messages whose headers one call decodes
 
 
 def earliest_due(messages: Sequence[Message]) -> float:
     """Return when the first of these messages became due, in seconds since 1970. Infinite for none. Thread-safe."""
     earliest = math.inf
-    for one in sorted(messages, key=lambda message: message.timestamp)[:_DECODED]:
-        if one.timestamp > earliest:  # the others were published later
+    for candidate in sorted(messages, key=lambda message: message.timestamp)[:_MAX_DECODED]:
+        if candidate.timestamp > earliest:  # the others were published later
             break
-        earliest = min(earliest, max(_due(one), one.due_again() if isinstance(one, Delivery) else 0.0))
+        earliest = min(
+            earliest, max(_due_time(candidate), candidate.due_again() if isinstance(candidate, Delivery) else 0.0)
+        )
     return earliest
 
 
-def _due(message: Message) -> float:
-    """`Message.headers` is avoided, because it changes the message."""
+def _due_time(message: Message) -> float:
+    """Return the time in the header `DUE`, or else the timestamp.
+
+    This avoids `Message.headers`, which changes the message and so is not thread-safe.
+    """
     with suppress(ArgumentError, ValueError):
         raw = message.raw_headers
         headers = raw if isinstance(raw, Headers) else message.decode_headers(raw)

@@ -11,15 +11,17 @@ from streamfw.message import ERROR_PLACE, ERROR_TYPE, FIRST_FAILURE, LETTER_HAND
 
 from .messages import error_of, origin_of, text_of
 
-# Quoted values, UUIDs, hashes and numbers, which would give each letter its own group.
-_VARYING: Final = re.compile(
+# Quoted values, UUIDs, hashes and numbers, which would give each dead letter its own group.
+_VARYING_VALUES: Final = re.compile(
     r"""(?<!\w)'[^']*'|"[^"]*"|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|\d+"""
 )
 
 
 class ErrorGroup(NamedTuple):
-    """Letters of one origin with the same type of error (`kind`) at the same `place`. Letters without a place belong
-    together if their errors differ only in values. `key` names the group in links."""
+    """Dead letters of one origin with the same type of error (`kind`) at the same `place` in the code.
+
+    Those without a place belong together if their errors differ only in values. `key` names the group in links.
+    """
 
     key: str
     kind: str
@@ -29,38 +31,46 @@ class ErrorGroup(NamedTuple):
     letters: Sequence[Message]
 
 
-def digest(*parts: object) -> str:
+def link_digest(*parts: object) -> str:
     """Return a short hash for links."""
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:20]
 
 
-def by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
-    """Group letters, the largest group first."""
-    found: dict[tuple[str, str, str, str], list[Message]] = {}
+def group_by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
+    """Group dead letters by their failure, the largest group first."""
+    by_failure: dict[tuple[str, str, str, str], list[Message]] = {}
     for letter in letters:
-        kind = text_of(letter, ERROR_TYPE)
+        error_type = text_of(letter, ERROR_TYPE)
         place = text_of(letter, ERROR_PLACE)
         if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):  # both headers describe the first failure
-            kind = LETTER_HANDLER_FAILED
+            error_type = LETTER_HANDLER_FAILED
             place = ""
-        pattern = "" if place else _VARYING.sub("…", _last_error(letter))
-        found.setdefault((kind, place, pattern, origin_of(letter)), []).append(letter)
+        pattern = "" if place else _VARYING_VALUES.sub("…", _last_error(letter))
+        by_failure.setdefault((error_type, place, pattern, origin_of(letter)), []).append(letter)
     groups = [
-        ErrorGroup(digest(kind, place, pattern, origin), kind, place, _common_error(some), origin, some)
-        for (kind, place, pattern, origin), some in found.items()
+        ErrorGroup(
+            link_digest(error_type, place, pattern, origin), error_type, place, _common_error(members), origin, members
+        )
+        for (error_type, place, pattern, origin), members in by_failure.items()
     ]
-    return sorted(groups, key=lambda one: -len(one.letters))
+    return sorted(groups, key=lambda group: -len(group.letters))
 
 
 def _last_error(letter: Message) -> str:
+    """Return the start of a dead letter's latest error, without the first failure that it may quote."""
     return error_of(letter).partition(FIRST_FAILURE)[0][:300]
 
 
 def _common_error(letters: Sequence[Message]) -> str:
     """Return their error with an ellipsis for each number in which they differ, or else the first few errors."""
     errors = list(dict.fromkeys(_last_error(letter) for letter in letters))
-    if len({_VARYING.sub(lambda found: "0" if found[0][0].isalnum() else found[0], one) for one in errors}) > 1:
+    # With all numbers made equal, do the errors still differ?
+    if (
+        len({_VARYING_VALUES.sub(lambda match: "0" if match[0][0].isalnum() else match[0], error) for error in errors})
+        > 1
+    ):
         return "\n".join(errors[:3]) + (f"\nand {len(errors) - 3:,} more" if errors[3:] else "")
-    columns = zip(*map(_VARYING.findall, errors), strict=False)
+    # For each value in the text, what each error has there.
+    columns = zip(*map(_VARYING_VALUES.findall, errors), strict=False)
     values = (column[0] if len(set(column)) == 1 else "…" for column in columns)
-    return _VARYING.sub(lambda found: next(values, "…"), errors[0])
+    return _VARYING_VALUES.sub(lambda match: next(values, "…"), errors[0])

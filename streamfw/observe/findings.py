@@ -1,4 +1,5 @@
-"""Decides which queues need attention, and words it. ``status``, the dashboard and the app's log print these findings.
+"""Decides which queues need attention, and words a `Finding` for each. ``status``, the dashboard and the app's log
+print them.
 
 A finding adds no state of its own: it is grave exactly if the queue's `Diagnosis` is not `ok`. No I/O.
 """
@@ -11,15 +12,15 @@ from typing import Final, NamedTuple
 
 from streamfw.contracts.limits import TASK_LOCKS
 from streamfw.util.printable import one_line
-from streamfw.util.quantities import age, counted, first_few
+from streamfw.util.quantities import age, counted, join_first_few
 from streamfw.util.wildcards import would_match
 
 from .depths import Depth
-from .diagnosis import SILENT_READER, Diagnosis, State, is_unread, log_backlog
-from .left_behind import Command, advice_for, plain_command
-from .outbox_queues import RELAY, outbox_wait
+from .diagnosis import SILENT_READER_REASON, Diagnosis, State, describe_log_backlog, has_no_reader
+from .left_behind import CommandFormatter, plain_command, takeover_advice
+from .outbox_queues import RELAY_GROUP, outbox_wait
 
-LATE: Final = 60.0
+LATE_SECONDS: Final = 60.0
 """Seconds that a message may wait until its queue is behind."""
 WORDS: Final[Mapping[State, str]] = {
     "busy": "all workers busy",
@@ -27,15 +28,18 @@ WORDS: Final[Mapping[State, str]] = {
     "limited": "waiting for a limit",
     "away": "broker away",
 }
-"""The states whose names say too little alone."""
-_FORGOTTEN: Final = 7 * 86400.0  # seconds after which nobody seems to need a group any more
-_FAR_BEHIND: Final = 16 * 1024**2  # bytes of a database's log
-_ALWAYS: Final[frozenset[State]] = frozenset({"blocked", "stalled", "overdue", "held", "paused"})
+"""Longer wordings for the states whose names say too little alone."""
+_ABANDONED_SECONDS: Final = 7 * 86400.0  # without a consumer, after which a group seems to be no longer used
+_FAR_BEHIND_BYTES: Final = 16 * 1024**2  # of a database's log
+_ALWAYS_REPORTED: Final[frozenset[State]] = frozenset({"blocked", "stalled", "overdue", "held", "paused"})
 
 
 class Finding(NamedTuple):
-    """What is wrong with a queue. `word`: its state, or what else is wrong. `title` has no full stop, and `reason` is
-    whole sentences. `grave`: nothing can move."""
+    """What is wrong with a queue.
+
+    `word`: its state, or what else is wrong. `title` has no full stop, and `reason` is whole sentences. `grave`: no
+    message can make progress.
+    """
 
     word: str
     title: str
@@ -43,7 +47,7 @@ class Finding(NamedTuple):
     grave: bool = False
 
 
-def sentence(reason: str) -> str:
+def as_sentence(reason: str) -> str:
     """Return the reason of a diagnosis as a sentence. An error at its beginning keeps its spelling."""
     first_word = reason.partition(" ")[0]
     if first_word.isalpha():
@@ -52,7 +56,7 @@ def sentence(reason: str) -> str:
 
 
 def finding_of(
-    queue: Depth, diagnosis: Diagnosis, late: float = LATE, command: Command = plain_command
+    queue: Depth, diagnosis: Diagnosis, late_seconds: float = LATE_SECONDS, command: CommandFormatter = plain_command
 ) -> Finding | None:
     """Return what is wrong with the queue of a group, or None. `command` words the commands that it proposes."""
     name = f"{queue.name} ({queue.group})"
@@ -62,92 +66,95 @@ def finding_of(
         return Finding("left behind", f"Messages of {name} are left behind", _why_left_behind(queue, command), grave)
     if queue.log is not None and queue.log.gap and not queue.log.fault:
         reason = diagnosis.reason if queue.log.gap in diagnosis.reason else f"{diagnosis.reason}; {queue.log.gap}"
-        return Finding("gap", f"{name} has a gap", sentence(reason), grave)
+        return Finding("gap", f"{name} has a gap", as_sentence(reason), grave)
     if diagnosis.suspect:
-        backlog = f" {_backlog(queue)}" if queue.backlog else ""
-        reason = f"{sentence(diagnosis.reason)}{backlog} More consumers do not help against such a message."
+        backlog = f" {_describe_backlog(queue)}" if queue.backlog else ""
+        reason = f"{as_sentence(diagnosis.reason)}{backlog} More consumers do not help against such a message."
         return Finding("crashes", f"{name} has a message that may kill its process", reason, grave)
-    if diagnosis.reason == SILENT_READER:
+    if diagnosis.reason == SILENT_READER_REASON:
         return None
     if state == "stopped":
-        return _of_stopped(queue, diagnosis, command)
+        return _stopped_finding(queue, diagnosis, command)
     if state == "paused":
-        return Finding(state, f"{name} is paused", f"{_backlog(queue)} {sentence(diagnosis.reason)}", grave)
+        return Finding(state, f"{name} is paused", f"{_describe_backlog(queue)} {as_sentence(diagnosis.reason)}", grave)
     if _needs_attention(diagnosis):
-        return Finding(state, f"{name} is {WORDS.get(state, state)}", sentence(diagnosis.reason), grave)
-    if _is_behind_its_log(queue):
-        return Finding("behind", f"{name} is behind", _backlog(queue))
-    if queue.backlog and (queue.oldest or 0.0) > late:
-        return Finding("behind", f"{name} is behind", f"{_backlog(queue)} {why_behind(queue, diagnosis)}")
+        return Finding(state, f"{name} is {WORDS.get(state, state)}", as_sentence(diagnosis.reason), grave)
+    if _is_far_behind_log(queue):
+        return Finding("behind", f"{name} is behind", _describe_backlog(queue))
+    if queue.backlog and (queue.oldest or 0.0) > late_seconds:
+        return Finding("behind", f"{name} is behind", f"{_describe_backlog(queue)} {why_behind(queue, diagnosis)}")
     return None
 
 
-def without_group(
-    queue: Depth, read_names: Sequence[str], can_discard: bool, command: Command = plain_command
+def no_group_finding(
+    queue: Depth, read_names: Sequence[str], can_discard: bool, command: CommandFormatter = plain_command
 ) -> Finding:
     """Return the finding for messages that no group reads. `read_names`: the names that have groups."""
     if (wait := outbox_wait(queue.name, queue.refused_name)) is not None:
-        return Finding(wait.state, wait.title, f"{_backlog(queue)} {wait.advice}")
+        return Finding(wait.state, wait.title, f"{_describe_backlog(queue)} {wait.advice}")
     if pattern := next((name for name in read_names if would_match(name, queue.name)), None):
         reason = (
-            f"{_backlog(queue)} The subscriber of {pattern} does not get them, because a name is no pattern. "
+            f"{_describe_backlog(queue)} The subscriber of {pattern} does not get them, because a name is no pattern. "
             f"Subscribe to {queue.name} itself."
         )
         return Finding("no group", f"No group reads {queue.name}", reason)
-    reason = f"{_backlog(queue)} Its subscriber has never run, or the name is misspelt."
-    if close := difflib.get_close_matches(queue.name, read_names, n=1):
-        reason += f" Is {close[0]} meant?"
+    reason = f"{_describe_backlog(queue)} Its subscriber has never run, or the name is misspelt."
+    if similar_names := difflib.get_close_matches(queue.name, read_names, n=1):
+        reason += f" Is {similar_names[0]} meant?"
     if can_discard:
         reason += f" `{command('purge', one_line(queue.name))}` discards what waits there."
     return Finding("no group", f"No group reads {queue.name}", reason)
 
 
-def of_silent_process(process: str, seconds: float, stopped: Sequence[tuple[Depth, Diagnosis]]) -> Finding:
+def silent_process_finding(process: str, seconds: float, stopped: Sequence[tuple[Depth, Diagnosis]]) -> Finding:
     """Return the one finding for a process whose report is `seconds` old, and for the queues that stopped with it."""
     reason = f"Its last report is {age(seconds)} old. It was killed, is frozen, or cannot write to its database."
     shown = [queue for queue, diagnosis in stopped if not diagnosis.ok or outbox_wait(queue.name) is None]
     if shown:
         shown.sort(key=lambda queue: -(queue.backlog or 0))
-        backlogs = [f"{queue.name} ({queue.group}) has {_backlog(queue).rstrip('.')}" for queue in shown]
-        reason += f" No other process reports on these queues: {first_few(backlogs, '; ')}. Start a worker for them."
+        backlogs = [f"{queue.name} ({queue.group}) has {_describe_backlog(queue).rstrip('.')}" for queue in shown]
+        reason += (
+            f" No other process reports on these queues: {join_first_few(backlogs, '; ')}. Start a worker for them."
+        )
     grave = any(not diagnosis.ok for _, diagnosis in stopped)
     return Finding("silent", f"Process {process} is silent", reason, grave)
 
 
 def _needs_attention(diagnosis: Diagnosis) -> bool:
     """Return whether a state is a finding, however short the backlog is."""
-    return bool(not diagnosis.ok or diagnosis.failing or diagnosis.fails_all or diagnosis.state in _ALWAYS)
+    return bool(not diagnosis.ok or diagnosis.failing or diagnosis.fails_all or diagnosis.state in _ALWAYS_REPORTED)
 
 
-def _is_behind_its_log(queue: Depth) -> bool:
-    return queue.log is not None and (queue.log.behind or 0) > _FAR_BEHIND
+def _is_far_behind_log(queue: Depth) -> bool:
+    return queue.log is not None and (queue.log.behind or 0) > _FAR_BEHIND_BYTES
 
 
-def _why_left_behind(queue: Depth, command: Command) -> str:
-    evidence = "No process reads them" if is_unread(queue) else "No message is in work"
+def _why_left_behind(queue: Depth, command: CommandFormatter) -> str:
+    evidence = "No process reads them" if has_no_reader(queue) else "No message is in work"
     lacking = f"subscriber of {queue.name!r}" if queue.group in queue.left_behind_by else f"group {queue.group!r}"
-    advice = advice_for(queue, queue.left_behind_by, command)
-    return f"{_backlog(queue)} {evidence}, and this app has no {lacking}. {advice}"
+    advice = takeover_advice(queue, queue.left_behind_by, command)
+    return f"{_describe_backlog(queue)} {evidence}, and this app has no {lacking}. {advice}"
 
 
-def _of_stopped(queue: Depth, diagnosis: Diagnosis, command: Command) -> Finding | None:
+def _stopped_finding(queue: Depth, diagnosis: Diagnosis, command: CommandFormatter) -> Finding | None:
+    """Return the finding for a queue that no process reads. Return None if that does no harm yet."""
     title = f"{queue.name} ({queue.group}) is stopped"
     grave = not diagnosis.ok
     wait = outbox_wait(queue.name)
-    if wait is not None and queue.group == RELAY and queue.waiting:
-        return Finding(wait.state, wait.title, f"{_backlog(queue)} {wait.advice}", grave)
-    reason = f"{_backlog(queue)} {sentence(diagnosis.reason)}"
+    if wait is not None and queue.group == RELAY_GROUP and queue.waiting:
+        return Finding(wait.state, wait.title, f"{_describe_backlog(queue)} {wait.advice}", grave)
+    reason = f"{_describe_backlog(queue)} {as_sentence(diagnosis.reason)}"
     if queue.unread:
         reason += f" A consumer was last seen {age(queue.unread)} ago."
-    if wait is None and (queue.unread or 0.0) > _FORGOTTEN:
-        forget = command("forget", one_line(queue.name), "--group", one_line(queue.group))
-        return Finding("stopped", title, f"{reason} If the group is no longer used: `{forget}`.", grave)
+    if wait is None and (queue.unread or 0.0) > _ABANDONED_SECONDS:
+        forget_command = command("forget", one_line(queue.name), "--group", one_line(queue.group))
+        return Finding("stopped", title, f"{reason} If the group is no longer used: `{forget_command}`.", grave)
     return Finding("stopped", title, reason, grave) if grave else None
 
 
-def _backlog(queue: Depth) -> str:
+def _describe_backlog(queue: Depth) -> str:
     if queue.log is not None:
-        return sentence(log_backlog(queue.log))
+        return as_sentence(describe_log_backlog(queue.log))
     oldest = f", the oldest for {age(queue.oldest)}" if queue.oldest else ""
     delayed = f", and {queue.delayed:,} delayed" if queue.delayed else ""
     if delayed and not queue.backlog:
@@ -156,14 +163,14 @@ def _backlog(queue: Depth) -> str:
 
 
 def why_behind(queue: Depth, diagnosis: Diagnosis) -> str:
-    """Return why the messages of a queue wait, in whole sentences. Only an app or a process can tell of a limit."""
+    """Return why the messages of a queue wait, in whole sentences. Only an app or a process knows of a limit."""
     limit = f"Its subscriber has a limit: {queue.limit}."
     advice = "Raise it, if the messages must begin sooner."
     if TASK_LOCKS in (queue.limit or ""):
         limit = "Its tasks wait for a lock or for a free worker."
         advice = "More workers do not help tasks that share a lock."
     if diagnosis.state not in ("working", "standby"):
-        reason = sentence(diagnosis.reason)
+        reason = as_sentence(diagnosis.reason)
         if diagnosis.state == "unknown":
             reason += " Does the app run?"
         may_be_limited = diagnosis.state in ("limited", "unknown", "idle")

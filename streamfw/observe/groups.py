@@ -1,7 +1,8 @@
-"""Joins what a broker and the processes know about the messages of a group, for ``status`` and the dashboard.
+"""Counts the messages of a group that are fetched but not started, for ``status`` and the dashboard.
 
-Fetching a message is no progress. So the age of a queue covers the messages that a process holds without running them,
-and those of an outbox until their broker has them.
+Fetching a message is no progress. So the age of a queue covers the messages that a process has fetched without running
+them, and those of an outbox until their broker has them. The numbers come from the broker's claims and from the reports
+of processes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from .due_times import earliest_due
 from .http.activity import SubscriberActivity
 from .outbox_queues import outbox_wait
 
-_CLAIMS: Final = 1000  # that are read of one group
+_MAX_CLAIMS_READ: Final = 1000  # for one group
 
 
 @runtime_checkable
@@ -36,7 +37,7 @@ class ListsClaims(Protocol):
         ...
 
 
-class BehindKeys(NamedTuple):
+class BlockedByKey(NamedTuple):
     """The messages in work that wait for an earlier one of their key. `due`: when the oldest became due, in seconds
     since 1970. `diagnosis`: that of their group, if such an earlier message has failed."""
 
@@ -45,24 +46,27 @@ class BehindKeys(NamedTuple):
     diagnosis: Diagnosis | None = None
 
 
-async def read_behind_keys(connection: Connection, queue: Depth, subscription: Subscription | None) -> BehindKeys:
-    """Return what the broker's claims show without a report of a process. With an order, only the first message of each
-    key can run, unless they run in one batch. A limit by key lets only so many run. Raises `BrokerError`."""
+async def read_blocked_by_key(connection: Connection, queue: Depth, subscription: Subscription | None) -> BlockedByKey:
+    """Return the messages that wait behind their key, as the broker's claims show them without a report of a process.
+
+    For an ordered subscriber, only the first message of each key can run, unless they run in one batch. A limit by key
+    lets only so many run. Raises `BrokerError`.
+    """
     if subscription is None or subscription.batch is not None:
-        return BehindKeys()
+        return BlockedByKey()
     is_ordered = subscription.ordered_by == "key"
-    running = 1 if is_ordered else subscription.running_per_key
-    if running is None or not queue.in_work or not isinstance(connection, ListsClaims):
-        return BehindKeys()
+    running_per_key = 1 if is_ordered else subscription.running_per_key
+    if running_per_key is None or not queue.in_work or not isinstance(connection, ListsClaims):
+        return BlockedByKey()
     by_key: dict[str, list[Message]] = {}
-    for one in await connection.claimed(subscription, _CLAIMS):
-        if one.key is not None:
-            by_key.setdefault(one.key, []).append(one)
+    for claimed in await connection.claimed(subscription, _MAX_CLAIMS_READ):
+        if claimed.key is not None:
+            by_key.setdefault(claimed.key, []).append(claimed)
     behind: list[Message] = []
     diagnosis = None
     for messages in by_key.values():
         first = messages[0]
-        later = [message for place, message in enumerate(messages) if place >= running]
+        later = [message for index, message in enumerate(messages) if index >= running_per_key]
         has_failed = is_ordered and first.attempt > 1
         if has_failed and not subscription.retries_hold_key:
             continue
@@ -70,11 +74,11 @@ async def read_behind_keys(connection: Connection, queue: Depth, subscription: S
         if later and has_failed and diagnosis is None:
             reason = f"key {first.key!r:.200} waits for attempt {first.attempt} of message {one_line(first.message_id)}"
             diagnosis = Diagnosis("held", reason)
-    return BehindKeys(len(behind), earliest_due([one for one in behind if one.attempt <= 1]), diagnosis)
+    return BlockedByKey(len(behind), earliest_due([message for message in behind if message.attempt <= 1]), diagnosis)
 
 
 def with_unstarted(
-    queue: Depth, retries: Sequence[RetryingMessage], processes: Sequence[SubscriberActivity], behind: BehindKeys
+    queue: Depth, retries: Sequence[RetryingMessage], processes: Sequence[SubscriberActivity], blocked: BlockedByKey
 ) -> Depth:
     """Return a queue with `Depth.unstarted`, and with the age of these messages. `processes`: those of its group.
 
@@ -82,10 +86,10 @@ def with_unstarted(
     """
     if queue.unread and any(not process.paused for process in processes):
         queue = msgspec.structs.replace(queue, unread=0.0)
-    ages = [one.gauges.get("oldest_seconds", 0.0) for one in processes if one.gauges.get("unstarted")]
-    if behind.due < math.inf:
-        ages.append(time.time() - behind.due)
-    count = max(behind.number, int(sum(one.gauges.get("unstarted", 0) for one in processes)))
+    ages = [process.gauges.get("oldest_seconds", 0.0) for process in processes if process.gauges.get("unstarted")]
+    if blocked.due < math.inf:
+        ages.append(time.time() - blocked.due)
+    count = max(blocked.number, int(sum(process.gauges.get("unstarted", 0) for process in processes)))
     if queue.in_work is not None:
         count = min(count, queue.in_work)  # the broker counts the others as waiting
     if outbox_wait(queue.name) is not None:

@@ -11,18 +11,19 @@ from .promises import PROMISES, Standing, standing_without_broker
 
 __all__ = ["OVERALL", "UNKNOWN", "guarantees"]
 
-_SETTLEMENT = {
+_SETTLEMENT_TEXTS = {
     "immediate": "at once: an outcome is durable when it is settled",
     "grouped": "in groups: outcomes are durable when the claim that took their messages ends",
     "positional": "by position: an outcome is durable when a position after its message is committed; a crash "
     "repeats the messages since the last commit",
     "sent": "sent: the server does not confirm an outcome; if the connection breaks just then, the message comes again",
 }
-_OF_A_LOG: Final = (
+_LOG_TRANSACTIONS_TEXT: Final = (
     "only publishes to Kafka are covered: they and the offset are one commit, so a retry repeats the writes to a "
     "database; to cover those, give the app a store, as in App(store=..), and write transactional=True"
 )
-_OF_CAPABILITIES: Final = ("delivery", "requests", "first publish")
+# These follow from the capabilities, so they need no declaration.
+_PROMISES_OF_CAPABILITIES: Final = ("delivery", "requests", "first publish")
 UNKNOWN: Final = "unknown"
 """The sentence for a promise of a broker without a declaration."""
 OVERALL: Final = "guarantees"
@@ -44,27 +45,27 @@ def guarantees(
     subscription = subscription or Subscription("")
     if standing is None:
         standing = standing_without_broker(capabilities, subscription, in_memory)
-        promises = _unknown(standing) | {name: PROMISES[name] for name in _OF_CAPABILITIES}
+        promises = _unknown_promises(standing) | {name: PROMISES[name] for name in _PROMISES_OF_CAPABILITIES}
     elif standing.unknown is not None:
-        promises = _unknown(standing)
+        promises = _unknown_promises(standing)
     else:
         promises = dict(PROMISES)
     promises |= {name: f"exception: {reason}" for name, reason in standing.exceptions.items()}
-    settlement = "at once, in memory" if in_memory else _SETTLEMENT[capabilities.settlement]
+    settlement = "at once, in memory" if in_memory else _SETTLEMENT_TEXTS[capabilities.settlement]
     return (
         *promises.items(),
         ("settlement", "none: the broker expects no answer" if capabilities.at_most_once else settlement),
-        ("retries", _retries(capabilities, subscription.ordered_by is not None)),
-        ("delays", _delays(capabilities.delay)),
-        ("attempts", _attempts(capabilities, in_memory)),
+        ("retries", _describe_retries(capabilities, subscription.ordered_by is not None)),
+        ("delays", _describe_delays(capabilities.delay)),
+        ("attempts", _describe_attempts(capabilities, in_memory)),
         (
             "dead letters",
             "moved by the broker in one step"
             if capabilities.dead_letter
             else "published and confirmed first, then the original is settled: a crash in between leaves both",
         ),
-        ("order", _order(capabilities)),
-        ("transactions", _transactions(capabilities)),
+        ("order", _describe_order(capabilities)),
+        ("transactions", _describe_transactions(capabilities)),
         (
             "largest body",
             "no limit of the broker's own"
@@ -74,11 +75,11 @@ def guarantees(
     )
 
 
-def _unknown(standing: Standing) -> dict[str, str]:
+def _unknown_promises(standing: Standing) -> dict[str, str]:
     return {OVERALL: f"{UNKNOWN}: {standing.unknown}"} | dict.fromkeys(PROMISES, UNKNOWN)
 
 
-def _attempts(capabilities: Capabilities, in_memory: bool) -> str:
+def _describe_attempts(capabilities: Capabilities, in_memory: bool) -> str:
     if capabilities.attempts == "durable":
         return "counted by the broker: a crash does not start the count again"
     if capabilities.retry and not in_memory:
@@ -89,35 +90,35 @@ def _attempts(capabilities: Capabilities, in_memory: bool) -> str:
     return "counted in this process: a crash starts the count again"
 
 
-def _retries(capabilities: Capabilities, ordered: bool) -> str:
+def _describe_retries(capabilities: Capabilities, is_ordered: bool) -> str:
     given_back = "given back to the broker: any process of the group may do the next attempt"
     kept = "kept in this process for their pause"
     if capabilities.at_most_once:
         return f"{kept}; a stop or a crash meanwhile ends them"
-    if ordered and not capabilities.overtaking:
+    if is_ordered and not capabilities.overtaking:
         return kept
     if capabilities.retry and capabilities.retry_after > 0:
         return f"from pauses of {capabilities.retry_after:g} s on {given_back}; shorter ones are {kept}"
     return given_back if capabilities.retry else kept
 
 
-def _delays(granularity: float | None) -> str:
+def _describe_delays(granularity: float | None) -> str:
     if granularity is None:
         return "no delayed publishing"
     unit = f"{granularity * 1000:g} ms" if granularity < 1 else f"{granularity:g} s"
     return f"never early, and late by about {unit} at most while the consumers keep up"
 
 
-def _transactions(capabilities: Capabilities) -> str:
+def _describe_transactions(capabilities: Capabilities) -> str:
     if not capabilities.transactions:
         return "none"
     if capabilities.settlement == "positional":
-        return _OF_A_LOG
+        return _LOG_TRANSACTIONS_TEXT
     return "yes: with transactional=True the handler's writes and the acknowledgement are one commit"
 
 
-def _order(capabilities: Capabilities) -> str:
+def _describe_order(capabilities: Capabilities) -> str:
     if not capabilities.ordered_by:
         return "none over the processes of a group"
-    orders = " or ".join(sorted(capabilities.ordered_by))
-    return f"over all processes of a group, by {orders}, where ordered_by= asks for it"
+    orderings = " or ".join(sorted(capabilities.ordered_by))
+    return f"over all processes of a group, by {orderings}, where ordered_by= asks for it"

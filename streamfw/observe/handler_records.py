@@ -1,11 +1,11 @@
 """Adds the subscriber and the message id to the log records that a handler writes, with any logger.
 
 Theory of operation
-    When a record is made, the context tells which worker the code runs for, and the worker's `Slot` tells which message
-    that worker has now. A child process gets the subscriber and the message ids with each handler call.
+    When a record is made, the context shows which worker the code runs for, and the worker's `WorkerState` shows which
+    message that worker has now. A child process gets the subscriber and the message ids with each handler call.
 
-    A task or thread that a handler starts inherits the context, and may outlive the handler. The slot then shows a
-    later message. `TURN` reveals that, and such records get no message id.
+    A task or thread that a handler starts inherits the context, and may outlive the handler. The worker then has a
+    later message. `WorkerState.own_messages` detects that, and such records get no message id.
 
     The fields are added after `logging.Logger.makeRecord`. A record factory would run before it, and `makeRecord` would
     then refuse a call whose ``extra=`` has a field of the same name.
@@ -18,39 +18,39 @@ from collections.abc import Sequence
 from functools import cache, wraps
 from typing import Any, Final
 
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.util import handler_process
 from streamfw.util.printable import one_line
-from streamfw.util.task_names import task_in
+from streamfw.util.task_names import task_name_in
 
-ORIGIN: Final = "_streamfw_origin"
+ORIGIN_FIELD: Final = "_streamfw_origin"
 """The field with the text that `TextFormatter` shows. The other fields may have the user's values, of ``extra=``."""
-_MOST_IDS: Final = 5  # of a batch
+_MAX_BATCH_IDS: Final = 5  # message ids that a record about a batch lists
 
 
 @cache
 def label_records() -> None:
-    """Add the fields from now on, in this process. Further calls do nothing."""
+    """Add the fields to all log records of this process from now on. Further calls do nothing."""
     make_record = logging.Logger.makeRecord
 
     @wraps(make_record)
     def make_labelled_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
-        if (slot := SLOT.get(None)) is not None:
-            messages = slot.own_messages()
-            ids = [str(one.message_id) for one in messages[:_MOST_IDS]]
-            task = task_in(messages[0].name, messages[0].body) if messages else None
-            case = slot.case_of(messages[0]) if messages else None
-            _label(record, slot.subscriber, ids, len(messages), task, case)
-        elif (work := handler_process.WORK.get()) is not None:
+        if (worker := CURRENT_WORKER.get(None)) is not None:
+            messages = worker.own_messages()
+            ids = [str(message.message_id) for message in messages[:_MAX_BATCH_IDS]]
+            task = task_name_in(messages[0].name, messages[0].body) if messages else None
+            case = worker.case_of(messages[0]) if messages else None
+            _add_fields(record, worker.subscriber, ids, len(messages), task, case)
+        elif (work := handler_process.CURRENT_CALL.get()) is not None:
             subscriber, message_ids = work
-            _label(record, subscriber, message_ids[:_MOST_IDS], len(message_ids))
+            _add_fields(record, subscriber, message_ids[:_MAX_BATCH_IDS], len(message_ids))
         return record
 
     logging.Logger.makeRecord = make_labelled_record  # type: ignore[method-assign]  # no hook runs later
 
 
-def _label(
+def _add_fields(
     record: logging.LogRecord,
     subscriber: str,
     first_ids: Sequence[str],
@@ -58,6 +58,10 @@ def _label(
     task: str | None = None,
     case: str | None = None,
 ) -> None:
+    """Add the subscriber and its messages to a record, without replacing a field of ``extra=``.
+
+    `count`: the number of all messages of the call.
+    """
     if record.name != "streamfw.handler" and str(record.name).partition(".")[0] == "streamfw":
         return  # The other loggers of streamfw name their subscriber themselves.
     fields = vars(record)
@@ -76,4 +80,4 @@ def _label(
         fields.setdefault("message_ids", list(first_ids))
         fields.setdefault("message_count", count)
         origin += f" and {count - 1} more"
-    fields[ORIGIN] = origin
+    fields[ORIGIN_FIELD] = origin

@@ -12,7 +12,7 @@ from streamfw.deprecated.members import released_health_of
 from .diagnosis import Diagnosis
 from .snapshot import AppSnapshot
 
-__all__ = ["AppHealth", "health_of", "without_messages"]
+__all__ = ["AppHealth", "health_of", "redacted_subscribers"]
 
 
 class AppHealth(msgspec.Struct, frozen=True):
@@ -39,47 +39,61 @@ class AppHealth(msgspec.Struct, frozen=True):
     @property
     def is_stalled(self) -> bool:
         """Whether a subscriber or a component is stalled. Unlike other failures, a restart is likely to end that."""
-        states = [one.state for one in self.states.values()]
-        return "stalled" in states or any(one.state == "stalled" for one in self.components.values())
+        states = [diagnosis.state for diagnosis in self.states.values()]
+        return "stalled" in states or any(health.state == "stalled" for health in self.components.values())
 
     def notable_states(self, with_reasons: bool = True) -> dict[str, dict[str, str]]:
         """Return state and reason of the running subscribers that are neither idle nor working, for JSON."""
-        notable = {name: one for name, one in self.states.items() if one.state not in ("idle", "working", "stopped")}
+        notable = {
+            name: diagnosis
+            for name, diagnosis in self.states.items()
+            if diagnosis.state not in ("idle", "working", "stopped")
+        }
         if not with_reasons:
-            return {name: {"state": one.state} for name, one in notable.items()}
-        return {name: {"state": one.state, "reason": one.reason} for name, one in notable.items()}
+            return {name: {"state": diagnosis.state} for name, diagnosis in notable.items()}
+        return {name: {"state": diagnosis.state, "reason": diagnosis.reason} for name, diagnosis in notable.items()}
 
 
 @released_health_of(AppHealth)
 def health_of(app: AppSnapshot) -> AppHealth:
     """Return the health of an app."""
-    times = Counter(one.where for one in app.subscribers)
+    name_counts = Counter(subscriber.where for subscriber in app.subscribers)
     subscribers: dict[str, Health] = {}
     states: dict[str, Diagnosis] = {}
-    for one in app.subscribers:
-        group = f" in group {one.subscription.group!r}" if times[one.where] > 1 else ""  # one handler in several groups
-        states[one.where + group] = one.diagnosis
-        if one.running or one.paused:
-            subscribers[one.where + group] = one.health
-    brokers = {one.name: one.health for one in app.brokers}
-    components = {one.name: one.health for one in app.components}
-    every = (*subscribers.values(), *brokers.values(), *components.values())
-    ok = app.started and app.failure is None and all(one.ok for one in every)
+    for subscriber in app.subscribers:
+        # One handler in several groups.
+        group = f" in group {subscriber.subscription.group!r}" if name_counts[subscriber.where] > 1 else ""
+        states[subscriber.where + group] = subscriber.diagnosis
+        if subscriber.running or subscriber.paused:
+            subscribers[subscriber.where + group] = subscriber.health
+    brokers = {broker.name: broker.health for broker in app.brokers}
+    components = {component.name: component.health for component in app.components}
+    parts = (*subscribers.values(), *brokers.values(), *components.values())
+    ok = app.started and app.failure is None and all(health.ok for health in parts)
     return AppHealth(ok, subscribers, app.failure, brokers, components, states, _takes_messages(app))
 
 
-def without_messages(health: AppHealth) -> dict[str, Health]:
-    """Return its `subscribers`, with the state in place of each reason that may name a message's id, key or error."""
-    public = dict(health.subscribers)
+def redacted_subscribers(health: AppHealth) -> dict[str, Health]:
+    """Return `AppHealth.subscribers`, with the state in place of each reason that may name a message's id, key or
+    error.
+    """
+    redacted = dict(health.subscribers)
     for name, diagnosis in health.states.items():
         is_about_broker = diagnosis.state == "away" and not diagnosis.fails_all
-        if name in public and not diagnosis.ok and not is_about_broker:
-            public[name] = Health(False, diagnosis.state)
-    return public
+        if name in redacted and not diagnosis.ok and not is_about_broker:
+            redacted[name] = Health(False, diagnosis.state)
+    return redacted
 
 
 def _takes_messages(app: AppSnapshot) -> bool:
-    """A store is a broker of the app too, and has no store itself."""
-    away = {one.broker for one in app.subscribers if one.running and one.diagnosis.state == "away"}
-    needed = [one for one in app.brokers if not one.has_store]
-    return app.started and all(one.health.ok and one.name not in away for one in needed)
+    """Return whether the app runs, and each broker without a store is reachable.
+
+    A store is a broker of the app too, and has no store itself.
+    """
+    unreachable = {
+        subscriber.broker
+        for subscriber in app.subscribers
+        if subscriber.running and subscriber.diagnosis.state == "away"
+    }
+    needed = [broker for broker in app.brokers if not broker.has_store]
+    return app.started and all(broker.health.ok and broker.name not in unreachable for broker in needed)

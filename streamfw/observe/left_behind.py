@@ -17,52 +17,57 @@ from streamfw.broker import Broker, Connection, Subscription
 from streamfw.contracts.administration import QueueStatus, Retrying
 from streamfw.contracts.broker import REPLY_PREFIX
 from streamfw.util.printable import one_line
-from streamfw.util.program import program
+from streamfw.util.program import program_name
 
-from .diagnosis import is_unread
+from .diagnosis import has_no_reader
 from .outbox_queues import outbox_wait
-from .promises import REPLAYS, standing_of
+from .promises import NEW_GROUP_PROMISE, standing_of
 
-Command = Callable[..., str]
-"""Returns the command line ``streamfw`` with these words."""
-TAKEN_WITHIN: Final = 2.0
+CommandFormatter = Callable[..., str]
+"""A function that returns the command line ``streamfw`` with the given words."""
+TAKEN_WITHIN_SECONDS: Final = 2.0
 """Seconds after which an idle consumer has taken a waiting message: twice the longest default poll."""
-_UNNAMED: Final = "default"  # the group of an app without a name
+_UNNAMED_GROUP: Final = "default"  # the group of an app without a name
 
 
 def plain_command(*words: str) -> str:
     """Return the command line ``streamfw`` with these words, quoted for a shell."""
-    return f"{program()} {shlex.join(words)}"
+    return f"{program_name()} {shlex.join(words)}"
 
 
 def names_at_risk(broker: Broker, subscriptions: Sequence[Subscription]) -> set[str]:
     """Return the names at which a new group misses the messages that wait for a former one."""
     return {
-        one.name
-        for one in subscriptions
-        if outbox_wait(one.name) is None and REPLAYS not in standing_of(broker, one).exceptions
+        subscription.name
+        for subscription in subscriptions
+        if outbox_wait(subscription.name) is None
+        and NEW_GROUP_PROMISE not in standing_of(broker, subscription).exceptions
     }
 
 
-def unnamed_subscriptions(names: Set[str], own: Sequence[Subscription]) -> list[Subscription]:
+def unnamed_subscriptions(names: Set[str], own_subscriptions: Sequence[Subscription]) -> list[Subscription]:
     """Return the subscriptions to `names` that the app had if it once had no name. RabbitMQ lists only the queues that
     it is asked for, and this former group is the only one that can be guessed."""
-    plain = {one.name for one in own if one.source is None} - {one.name for one in own if one.group == _UNNAMED}
-    return [Subscription(name, _UNNAMED) for name in sorted(names & plain)]
+    plain_names = {subscription.name for subscription in own_subscriptions if subscription.source is None} - {
+        subscription.name for subscription in own_subscriptions if subscription.group == _UNNAMED_GROUP
+    }
+    return [Subscription(name, _UNNAMED_GROUP) for name in sorted(names & plain_names)]
 
 
-def of_other_groups(queues: Sequence[QueueStatus], names: Set[str], own: Sequence[Subscription]) -> list[QueueStatus]:
-    """Return the queues at `names` that belong to none of the subscriptions `own`."""
-    groups = {(one.name, one.group) for one in own}
-    found = []
+def queues_of_other_groups(
+    queues: Sequence[QueueStatus], names: Set[str], own_subscriptions: Sequence[Subscription]
+) -> list[QueueStatus]:
+    """Return the queues at `names` that belong to none of the app's own subscriptions."""
+    groups = {(subscription.name, subscription.group) for subscription in own_subscriptions}
+    others = []
     for queue in queues:
         group = queue.group.partition(" (")[0]  # a broker marks a group's second queue as "shop (standard table)"
         if group and queue.name in names and groups.isdisjoint([(queue.name, group), (queue.name, queue.group)]):
-            found.append(queue)
-    return found
+            others.append(queue)
+    return others
 
 
-def at_former_names(
+def queues_at_former_names(
     broker: Broker, queues: Sequence[QueueStatus], groups: Set[str], declared: Sequence[Subscription]
 ) -> list[QueueStatus]:
     """Return the queues of an app's `groups` at names that none of its `declared` subscriptions reads."""
@@ -72,7 +77,7 @@ def at_former_names(
         if queue.group in groups
         and outbox_wait(queue.name) is None
         and not queue.name.startswith(REPLY_PREFIX)
-        and not any(broker.reads_name(one, queue.name) for one in declared)
+        and not any(broker.reads_name(subscription, queue.name) for subscription in declared)
     ]
 
 
@@ -80,35 +85,40 @@ async def has_lost_its_subscriber(queue: QueueStatus, connection: Connection) ->
     """Return whether a queue at a former name has messages, and no sign of a reader. Raises `BrokerError`."""
     if queue.in_work or not (queue.waiting or queue.delayed):
         return False
-    return is_unread(queue) or (_seems_untaken(queue) and not await _has_held_key(queue, connection))
+    return has_no_reader(queue) or (_seems_untaken(queue) and not await _has_blocked_key(queue, connection))
 
 
 def _seems_untaken(queue: QueueStatus) -> bool:
-    """A database knows only after minutes that a reader is gone. Messages that nobody takes show it sooner."""
-    return queue.consumers is None and (queue.oldest or 0.0) >= TAKEN_WITHIN
+    """Return whether messages wait longer than any idle consumer would let them.
+
+    A database knows only after minutes that a reader is gone. Messages that are not taken show it sooner.
+    """
+    return queue.consumers is None and (queue.oldest or 0.0) >= TAKEN_WITHIN_SECONDS
 
 
-async def _has_held_key(queue: QueueStatus, connection: Connection) -> bool:
+async def _has_blocked_key(queue: QueueStatus, connection: Connection) -> bool:
+    """Return whether a retry blocks its key. Then messages can wait although the queue has a reader."""
     if not isinstance(connection, Retrying):
         return False
-    return any(one.holds_key for one in await connection.retries(Subscription(queue.name, queue.group)))
+    return any(retry.holds_key for retry in await connection.retries(Subscription(queue.name, queue.group)))
 
 
 async def is_left_behind(queue: QueueStatus, broker: Broker, connection: Connection) -> bool:
     """Return whether the queue of another group has messages and no reader. Raises `BrokerError`."""
     if queue.paused or queue.in_work or not (queue.waiting or queue.delayed):
         return False
-    if is_unread(queue):
+    if has_no_reader(queue):
         return True
     if queue.in_work is None or not _seems_untaken(queue):
         return False
-    can = broker.capabilities_of(Subscription(queue.name, queue.group))
-    if can.settlement == "grouped" or can.attempts == "process":  # running messages count as waiting, behind locks
+    capabilities = broker.capabilities_of(Subscription(queue.name, queue.group))
+    # Running messages count as waiting, behind locks.
+    if capabilities.settlement == "grouped" or capabilities.attempts == "process":
         return False
-    return not await _has_held_key(queue, connection)
+    return not await _has_blocked_key(queue, connection)
 
 
-def advice_for(queue: QueueStatus, own_groups: Sequence[str], command: Command = plain_command) -> str:
+def takeover_advice(queue: QueueStatus, own_groups: Sequence[str], command: CommandFormatter = plain_command) -> str:
     """Return how an app with `own_groups` at this name takes the messages over, in whole sentences."""
     name = one_line(queue.name)
     group = one_line(queue.group)
@@ -118,12 +128,12 @@ def advice_for(queue: QueueStatus, own_groups: Sequence[str], command: Command =
             f"If the subscriber was renamed or removed, subscribe to {queue.name!r} again until it is empty. "
             f"If nobody needs them: `{command('forget', name, '--group', group)}`."
         )
-    present = one_line(own_groups[0]) if len(own_groups) == 1 else "GROUP"
-    which = "" if len(own_groups) == 1 else f", where GROUP is the one that you have replaced by {queue.group!r}"
+    current_group = one_line(own_groups[0]) if len(own_groups) == 1 else "GROUP"
+    group_hint = "" if len(own_groups) == 1 else f", where GROUP is the one that you have replaced by {queue.group!r}"
     return (
         "If the group is another service's, that service is stopped or paused, or waits for a limit: leave them to it. "
         f"If the app or the group was renamed, take them over: set group={queue.group!r} on the subscriber, "
-        f"restart the app, and run `{command('forget', name, '--group', present)}`{which}. "
+        f"restart the app, and run `{command('forget', name, '--group', current_group)}`{group_hint}. "
         "Messages since the renaming are then handled again. "
         f"If nobody needs them: `{command('forget', name, '--group', group)}`."
     )

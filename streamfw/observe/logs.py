@@ -12,7 +12,7 @@ Records about a subscriber have these fields, for filters and counts:
     error_type                  in records about an error
     error_place, error_count    in records about a failed message: the line, and the failures of this type there
 
-`handler_records` adds fields to the records that a handler writes itself.
+`label_records` adds fields to the records that a handler writes itself.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from datetime import UTC, datetime
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from streamfw.contracts.slot import SLOT, options_of_call
+from streamfw.contracts.slot import CURRENT_WORKER, current_call_options
 from streamfw.errors.passwords import without_passwords
-from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
+from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import Ack, Alone, DeadLetter, Drop, Outcome, Reject, Retry
 from streamfw.util.printable import one_line, printable
-from streamfw.util.task_names import task_in
+from streamfw.util.task_names import task_name_in
 
-from .handler_records import ORIGIN
+from .handler_records import ORIGIN_FIELD
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
@@ -53,12 +53,12 @@ __all__ = [
 ]
 
 logger = logging.getLogger("streamfw")
-MOST_TEXT: Final = 1024  # longest text of an error
-_MOST_TRACEBACK: Final = 16_000  # characters
-_KINDS: Final = 100  # kinds of failure that a subscriber remembers
-_REMEMBERED: Final = 3600.0  # seconds; older tracebacks may be rotated away
-_TOLD: Final = "_streamfw_told"  # set on an error whose traceback was logged
-_ACK_IN_GROUP: Final = (
+MAX_ERROR_CHARS: Final = 1024
+_MAX_TRACEBACK_CHARS: Final = 16_000
+_MAX_FAILURE_KINDS: Final = 100  # pairs of an error's type and place that a subscriber remembers
+_REMEMBER_SECONDS: Final = 3600.0  # then a traceback is logged again, because older ones may be rotated away
+_LOGGED_ATTRIBUTE: Final = "_streamfw_told"  # set on an error whose traceback was logged
+_ACK_IN_GROUP_WARNING: Final = (
     "message %s is acknowledged by an Ack in an ExceptionGroup, which rolls back its transaction and its providers: to "
     "keep their writes, return from the task instead"
 )
@@ -81,9 +81,9 @@ class SubscriberLog:
         self._where = where
         self._attempts = subscription.attempts
         self._dead_letter = subscription.dead_letter
-        self._facts = {"subscriber": where, "source": subscription.name, "group": subscription.group}
-        self._kinds: dict[tuple[str, str], int] = {}
-        self._forget_at = 0.0
+        self._fields = {"subscriber": where, "source": subscription.name, "group": subscription.group}
+        self._failure_counts: dict[tuple[str, str], int] = {}  # by the type and the place of the error
+        self._forget_at = 0.0  # the monotonic time at which those counts start again
 
     def __call__(
         self, level: int, text: str, *args: object, message: Message | None = None, error: BaseException | None = None
@@ -92,38 +92,41 @@ class SubscriberLog:
         self._write(level, text, args, message, error)
 
     def failed(self, message: Message, error: BaseException | None, outcome: Outcome, expected: bool) -> None:
-        """Log that `message` failed with `error`, or that its handler asked for `outcome` (None). `expected`: a rule of
-        ``on_error=`` decided, so no traceback is needed. Otherwise the first failure of each kind has one."""
+        """Log that `message` has failed with `error`. If `error` is None, its handler has asked for `outcome`.
+
+        `expected`: a rule of ``on_error=`` has decided, so no traceback is needed. Otherwise the first failure of each
+        kind has one.
+        """
         if outcome.expired:
             return  # logged by `Expiry`, because they come in masses
-        identity = one_line(message.message_id)
+        message_id = one_line(message.message_id)
         args: tuple[object, ...]
         if isinstance(outcome, Reject):  # the server may decide where it goes
             level = logging.ERROR
             text = "message %s is rejected (attempt %s): %s"
-            args = (identity, self._attempt(message), outcome.reason or "the handler gave no reason")
+            args = (message_id, self._format_attempt(message), outcome.reason or "the handler gave no reason")
         elif isinstance(outcome, DeadLetter):
             level = logging.ERROR
             text = "message %s goes to %s (attempt %s): %s"
-            args = (identity, one_line(self._dead_letter or ""), self._attempt(message), outcome.reason)
+            args = (message_id, one_line(self._dead_letter or ""), self._format_attempt(message), outcome.reason)
         elif isinstance(outcome, Ack) and error is None:
             level = logging.WARNING
-            text = _ACK_IN_GROUP
-            args = (identity,)
+            text = _ACK_IN_GROUP_WARNING
+            args = (message_id,)
         elif error is None:
-            return  # the handler asked for a retry or drop, so it is no news
+            return  # the handler asked for a retry or a drop, so there is nothing to report
         elif isinstance(outcome, Retry):
             level = logging.WARNING
             text = "message %s failed (attempt %s), and is tried again in %.3g s: %s"
-            args = (identity, self._attempt(message), outcome.after or 0.0, summary_of(error, MOST_TEXT))
+            args = (message_id, self._format_attempt(message), outcome.after or 0.0, summary_of(error, MAX_ERROR_CHARS))
         elif isinstance(outcome, Alone):
             level = logging.WARNING
             text = "the batch of message %s failed, so its messages run again one by one: %s"
-            args = (identity, summary_of(error, MOST_TEXT))
+            args = (message_id, summary_of(error, MAX_ERROR_CHARS))
         elif isinstance(outcome, Drop):
             level = logging.ERROR
             text = "message %s failed (attempt %s), and is discarded: %s"
-            args = (identity, self._attempt(message), summary_of(error, MOST_TEXT))
+            args = (message_id, self._format_attempt(message), summary_of(error, MAX_ERROR_CHARS))
         else:
             return  # on_error= acknowledges it
         if error is None or expected or not logger.isEnabledFor(level):
@@ -135,27 +138,27 @@ class SubscriberLog:
         self, level: int, text: str, args: tuple[object, ...], message: Message, error: BaseException
     ) -> None:
         """Add the place of an error and how often it has occurred there. The first time, add its traceback too."""
-        place = place_of(error)
-        count = self._count(type(error).__qualname__, place)
+        place = error_location(error)
+        count = self._count_failure(type(error).__qualname__, place)
         if place:
             text = f"{text} (at %s)"
             args = (*args, f"{place}, {count} times" if count > 1 else place)
-        wanted = count == 1 or (logger.isEnabledFor(logging.DEBUG) and _TOLD not in vars(error))
-        shown = None
-        if wanted and place:
-            vars(error)[_TOLD] = True  # the messages of a batch share one error
-            shown = error
-        self._write(level, text, args, message, error, shown, error_place=place, error_count=count)
+        needs_traceback = count == 1 or (logger.isEnabledFor(logging.DEBUG) and _LOGGED_ATTRIBUTE not in vars(error))
+        exc_info = None
+        if needs_traceback and place:
+            vars(error)[_LOGGED_ATTRIBUTE] = True  # the messages of a batch share one error
+            exc_info = error
+        self._write(level, text, args, message, error, exc_info, error_place=place, error_count=count)
 
-    def _count(self, error_type: str, place: str) -> int:
+    def _count_failure(self, error_type: str, place: str) -> int:
         """Count a failure, and return the number of its kind. 0: there are too many kinds to count this one."""
         if (now := time.monotonic()) >= self._forget_at:
-            self._kinds = {}
-            self._forget_at = now + _REMEMBERED
+            self._failure_counts = {}
+            self._forget_at = now + _REMEMBER_SECONDS
         kind = error_type, place
-        if kind in self._kinds or len(self._kinds) < _KINDS:
-            self._kinds[kind] = self._kinds.get(kind, 0) + 1
-        return self._kinds.get(kind, 0)
+        if kind in self._failure_counts or len(self._failure_counts) < _MAX_FAILURE_KINDS:
+            self._failure_counts[kind] = self._failure_counts.get(kind, 0) + 1
+        return self._failure_counts.get(kind, 0)
 
     def each(self, call: Call) -> Call:
         """Return `call` with a record at level debug for each message that it handled. If that level is not enabled
@@ -164,14 +167,20 @@ class SubscriberLog:
             return call
 
         async def call_logged(message: Any) -> Any:
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             result = await call(message)
-            took = 1000 * (time.perf_counter() - began)
-            one = message.messages[0] if isinstance(message, MessageBatch) else message
-            if one is message:
-                self(logging.DEBUG, "message %s was handled in %.1f ms", one_line(one.message_id), took, message=one)
+            elapsed_ms = 1000 * (time.perf_counter() - started_at)
+            first = message.messages[0] if isinstance(message, MessageBatch) else message
+            if first is message:
+                self(
+                    logging.DEBUG,
+                    "message %s was handled in %.1f ms",
+                    one_line(first.message_id),
+                    elapsed_ms,
+                    message=first,
+                )
             else:
-                self(logging.DEBUG, "%d messages were handled in %.1f ms", len(message.messages), took)
+                self(logging.DEBUG, "%d messages were handled in %.1f ms", len(message.messages), elapsed_ms)
             return result
 
         return call_logged
@@ -183,37 +192,43 @@ class SubscriberLog:
         args: tuple[object, ...],
         message: Message | None,
         error: BaseException | None,
-        shown: BaseException | None = None,
-        **more: object,
+        exc_info: BaseException | None = None,
+        **extra_fields: object,
     ) -> None:
+        """Log a record with the subscriber's fields. `error` adds only its type, and `exc_info` its traceback."""
         if not logger.isEnabledFor(level):
             return
-        facts: dict[str, object] = {**about(message), **self._facts} if message is not None else dict(self._facts)
+        fields: dict[str, object] = {**about(message), **self._fields} if message is not None else dict(self._fields)
         where = self._where
-        if (slot := SLOT.get(None)) is not None and (case := slot.case_of(message)) is not None:
-            facts["case"] = case
+        if (worker := CURRENT_WORKER.get(None)) is not None and (case := worker.case_of(message)) is not None:
+            fields["case"] = case
             where += f", case {case}"
-        if message is not None and (task := task_in(message.name, message.body)) is not None:
-            facts["task"] = task
+        if message is not None and (task := task_name_in(message.name, message.body)) is not None:
+            fields["task"] = task
             where = f"{where}, task {one_line(task)}"
         if error is not None:
-            facts["error_type"] = type(error).__qualname__
-        logger.log(level, f"%s: {text}", where, *args, extra=facts | more, exc_info=shown, stacklevel=3)
+            fields["error_type"] = type(error).__qualname__
+        logger.log(level, f"%s: {text}", where, *args, extra=fields | extra_fields, exc_info=exc_info, stacklevel=3)
 
-    def _attempt(self, message: Message) -> str:
-        attempts = options_of_call().get("attempts", self._attempts)
+    def _format_attempt(self, message: Message) -> str:
+        attempts = current_call_options().get("attempts", self._attempts)
         return str(message.attempt) if attempts is None else f"{message.attempt} of {attempts}"
 
 
 def shorten_record(record: logging.LogRecord) -> bool:
-    """A logger's filter that replaces an error by a stand-in if its texts, causes or frames are very long."""
+    """Shorten a record whose error has very long texts, causes or frames, by a substitute for that error.
+
+    As a logger's filter, it lets every record pass.
+    """
     error = record.exc_info[1] if record.exc_info else None
-    if error is not None and sum(map(len, format_exception(error))) > _MOST_TRACEBACK:
-        stand_in = RuntimeError(f"the traceback is too long, and was shortened:\n{traceback_of(error)}")
-        record.exc_info = RuntimeError, stand_in, None
+    if error is not None and sum(map(len, format_exception(error))) > _MAX_TRACEBACK_CHARS:
+        substitute = RuntimeError(f"the traceback is too long, and was shortened:\n{traceback_of(error)}")
+        record.exc_info = RuntimeError, substitute, None
     with suppress(Exception):  # `logging` reports an argument that has no text
-        if error is not None and len(text := record.getMessage()) > _MOST_TRACEBACK:  # it quotes the error
-            record.msg = f"{without_passwords(text[:_MOST_TRACEBACK])[:MOST_TEXT]} .. ({len(text)} characters)"
+        if error is not None and len(text := record.getMessage()) > _MAX_TRACEBACK_CHARS:  # it quotes the error
+            record.msg = (
+                f"{without_passwords(text[:_MAX_TRACEBACK_CHARS])[:MAX_ERROR_CHARS]} .. ({len(text)} characters)"
+            )
             record.args = ()
     return True
 
@@ -236,7 +251,7 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Return the first line. If a handler wrote the record, its subscriber and message come before the text."""
-        if (origin := getattr(record, ORIGIN, None)) is None:
+        if (origin := getattr(record, ORIGIN_FIELD, None)) is None:
             return super().formatMessage(record)
         labelled = copy.copy(record)  # Other formatters get the same record.
         labelled.message = f"[{origin}] {record.message}"
@@ -247,7 +262,7 @@ class TextFormatter(logging.Formatter):
         return printable(without_passwords(super().format(record))).replace("\n", "\n  ")
 
 
-_STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", ORIGIN}
+_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", ORIGIN_FIELD}
 
 
 class JsonFormatter(logging.Formatter):
@@ -259,30 +274,33 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as one line."""
-        told: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
             "logger": record.name,
             "message": record.getMessage(),
             "process": record.process,
         }
-        told |= {name: value for name, value in vars(record).items() if name not in _STANDARD and name not in told}
+        fields |= {
+            name: value for name, value in vars(record).items() if name not in _STANDARD_FIELDS and name not in fields
+        }
         if record.exc_info:
-            told["exception"] = self.formatException(record.exc_info)
+            fields["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
-            told["stack"] = self.formatStack(record.stack_info)
+            fields["stack"] = self.formatStack(record.stack_info)
         # ASCII only, because a lone surrogate in a key must not fail when it is written.
-        return json.dumps(_clean(told), default=_as_text)
+        return json.dumps(_redact(fields), default=_as_text)
 
 
-def _clean(value: Any) -> Any:
+def _redact(value: Any) -> Any:
+    """Return a value for JSON, without passwords in its strings at any depth."""
     if isinstance(value, str):
         return without_passwords(value)
     if isinstance(value, dict):
         fields: dict[Any, Any] = value
-        return {str(name): _clean(one) for name, one in fields.items()}
+        return {str(name): _redact(item) for name, item in fields.items()}
     if isinstance(value, list | tuple):
-        return [_clean(one) for one in cast("list[Any]", value)]
+        return [_redact(item) for item in cast("list[Any]", value)]
     return value
 
 

@@ -1,4 +1,7 @@
-"""Reads messages and dead letters for people, in the command line and the dashboard."""
+"""Reads and formats messages and dead letters for people, in the command line and the dashboard.
+
+The dashboard's templates get this module as ``messages``, and call its functions by name.
+"""
 
 from __future__ import annotations
 
@@ -19,29 +22,35 @@ from streamfw.message import (
     TRACEBACK,
     Message,
 )
-from streamfw.util.json_text import indented
+from streamfw.util.json_text import indent_json
 from streamfw.util.printable import printable
-from streamfw.util.task_names import task_in
+from streamfw.util.task_names import task_name_in
 
+# The headers that streamfw adds to a dead letter.
 OF_LETTERS = (ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, LETTER_TO)
-SHOWN = 100_000  # characters of a body on a page
+MAX_SHOWN_CHARS = 100_000  # of a body on a page
 
 
-async def all_of(
-    found: DeadLetters, enough: Callable[[Sequence[Message]], bool], most: int | None = None, first: int = 1000
+async def read_dead_letters(
+    dead_letters: DeadLetters,
+    is_enough: Callable[[Sequence[Message]], bool],
+    max_count: int | None = None,
+    first_limit: int = 1000,
 ) -> Sequence[Message]:
-    """Return all letters, or the oldest ones as soon as there are `enough`, or `most`. A broker lists from the oldest,
-    so this requests the `first` ones, and then ten times as many each time."""
-    limit = first
+    """Return the oldest dead letters: all of them, or `max_count`, or fewer as soon as `is_enough` accepts them.
+
+    A broker always lists from the oldest. So this requests `first_limit` of them, and then ten times as many each time.
+    """
+    limit = first_limit
     while True:
-        limit = limit if most is None else min(limit, most)
-        letters = await found.list(limit)
-        if len(letters) < limit or limit == most or enough(letters):
+        limit = limit if max_count is None else min(limit, max_count)
+        letters = await dead_letters.list(limit)
+        if len(letters) < limit or limit == max_count or is_enough(letters):
             return letters
         limit *= 10
 
 
-def matching(messages: Sequence[Message], text: str) -> Sequence[Message]:
+def search_messages(messages: Sequence[Message], text: str) -> Sequence[Message]:
     """Return the messages that have `text` in their id, key, header values or body, in upper or lower case.
     ``task:NAME`` also finds the calls of exactly that task of Django."""
     if not text:
@@ -53,25 +62,25 @@ def matching(messages: Sequence[Message], text: str) -> Sequence[Message]:
         body = message.body if isinstance(message.body, bytes) else repr(message.body).encode(errors="replace")
         values = (body, *(value or b"" for _, value in message.headers.pairs))
         texts = (message.message_id, message.key or "", *(value.decode(errors="replace") for value in values))
-        return any(wanted in one or escaped in one for one in map(str.casefold, texts))
+        return any(wanted in candidate or escaped in candidate for candidate in map(str.casefold, texts))
 
-    return [one for one in messages if matches(one) or (text[5:] and text == f"task:{task_of(one)}")]
+    return [message for message in messages if matches(message) or (text[5:] and text == f"task:{task_of(message)}")]
 
 
 def task_of(message: Message) -> str:
     """Return the name of the Django task in a message or a dead letter, as printable text, or nothing."""
-    return printable(task_in(text_of(message, ORIGIN) or message.name, message.body) or "")
+    return printable(task_name_in(text_of(message, ORIGIN) or message.name, message.body) or "")
 
 
 def fields_of(message: Message, hidden: Sequence[str] = ()) -> list[tuple[str, str]]:
     """Return the task, the key and the headers, without the `hidden` ones, as pairs of a label and a text."""
-    key = [] if message.key is None else [("key", _readable(message.key.encode("utf-8", "surrogateescape")))]
+    key = [] if message.key is None else [("key", _text_or_literal(message.key.encode("utf-8", "surrogateescape")))]
     task = [("task", name)] if (name := task_of(message)) else []
     return (
         task
         + key
         + [
-            (f"header {name}", "(null)" if value is None else _readable(value))
+            (f"header {name}", "(null)" if value is None else _text_or_literal(value))
             for name, value in message.headers.pairs
             if name not in hidden
         ]
@@ -79,20 +88,24 @@ def fields_of(message: Message, hidden: Sequence[str] = ()) -> list[tuple[str, s
 
 
 def body_of(message: Message) -> str:
-    """Return a body for a page, as `body_text` does. A long one is cut, but only after more than `SHOWN` characters,
-    so that the page can tell."""
+    """Return a body for a page, as `body_text` does.
+
+    A long one is cut, but only after more than `MAX_SHOWN_CHARS` characters, so that the page can detect the cut.
+    """
     body: object = message.body
     if not isinstance(body, bytes):
-        return printable(repr(body)[: SHOWN + 1])
-    enough = 4 * (SHOWN + 2)  # bytes, also if each character has four
-    return body_text(body[:enough], is_cut=len(body) > enough, most=SHOWN + 1)
+        return printable(repr(body)[: MAX_SHOWN_CHARS + 1])
+    max_bytes = 4 * (MAX_SHOWN_CHARS + 2)  # also enough if each character has four bytes
+    return body_text(body[:max_bytes], is_cut=len(body) > max_bytes, max_chars=MAX_SHOWN_CHARS + 1)
 
 
-def body_text(body: bytes, *, is_cut: bool = False, most: int | None = None) -> str:
-    """Return the first `most` characters of a body as indented JSON, plain text, or a bytes literal. `is_cut`: these
-    are only its first bytes."""
-    text = start_text(body) if is_cut else indented(body) or _readable(body)
-    return printable(text[:most])
+def body_text(body: bytes, *, is_cut: bool = False, max_chars: int | None = None) -> str:
+    """Return the first `max_chars` characters of a body as indented JSON, plain text, or a bytes literal.
+
+    `is_cut`: these are only its first bytes.
+    """
+    text = start_text(body) if is_cut else indent_json(body) or _text_or_literal(body)
+    return printable(text[:max_chars])
 
 
 def start_text(start: bytes) -> str:
@@ -103,7 +116,7 @@ def start_text(start: bytes) -> str:
         return repr(start)
 
 
-def _readable(value: bytes) -> str:
+def _text_or_literal(value: bytes) -> str:
     """Return text, or a bytes literal if it is not text."""
     try:
         return value.decode()
@@ -114,11 +127,11 @@ def _readable(value: bytes) -> str:
 def text_of(message: Message, header: str) -> str:
     """Return a header's value as text, or nothing."""
     value = message.headers.raw(header)
-    return "" if value is None else _readable(value)
+    return "" if value is None else _text_or_literal(value)
 
 
 def group_of(letter: Message) -> str:
-    """Return the group that failed. Empty if the letter does not name it."""
+    """Return the group that failed. Empty if the dead letter does not name it."""
     value = letter.headers.raw(ORIGIN_GROUP)
     return "" if value is None else value.decode("utf-8", "replace")
 

@@ -45,7 +45,7 @@ class HasMetrics(Protocol):
 
 
 class Histogram:
-    """Counts durations in seconds. Used for handlers on request only."""
+    """Counts durations in seconds. The durations of handlers are measured only on request."""
 
     __slots__ = ("_counts", "_sum")
 
@@ -68,6 +68,7 @@ class Histogram:
         return Distribution(tuple(buckets), self._sum)
 
 
+# Each entry has a key of `SubscriberSnapshot.counters`, the metric's name, and its help.
 _COUNTERS: Final = (
     ("fetched", "messages_fetched", "Messages taken from the broker."),
     ("acked", "messages_acknowledged", "Messages that were handled and acknowledged."),
@@ -81,6 +82,7 @@ _COUNTERS: Final = (
     ("timeouts", "handler_timeouts", "Handlers that were cancelled by their timeout."),
 )
 
+# The same for `SubscriberSnapshot.gauges`.
 _GAUGES: Final = (
     ("in_flight", "messages_in_flight", "Messages in this process: ready, running, held."),
     ("held", "messages_held", "Messages that wait for a retry or a limit, or behind such a message."),
@@ -91,7 +93,7 @@ _GAUGES: Final = (
     ("busy", "workers_busy", "Workers that have work."),
 )
 
-_OF_SOURCES: Final = {
+_SOURCE_GAUGES: Final = {
     "lag": "Messages from what is settled to the end of its partitions, as last heard.",
     "open": "Messages that were read and are not settled.",
     "partitions": "Partitions that it reads.",
@@ -111,7 +113,7 @@ _OF_SOURCES: Final = {
 }
 
 
-_OTHERS: Final[tuple[tuple[Kind, str, str], ...]] = (
+_OTHER_METRICS: Final[tuple[tuple[Kind, str, str], ...]] = (
     ("gauge", "subscriber_paused", "1: it is paused; 0: it is not."),
     ("gauge", "subscriber_state", "1 for the state that it is in."),
     ("gauge", "subscriber_in_state", "1: it is in this state; 0: it is not."),
@@ -131,99 +133,101 @@ _OTHERS: Final[tuple[tuple[Kind, str, str], ...]] = (
     ("gauge", "component_retained_bytes", "The most bytes of the log that the server keeps for one slot."),
 )
 KNOWN: Final[Mapping[str, tuple[Kind, str]]] = {
-    **{f"streamfw_{name}_total": ("counter", text) for _, name, text in _COUNTERS},
-    **{f"streamfw_{name}": ("gauge", text) for _, name, text in _GAUGES},
-    **{f"streamfw_source_{name}": ("gauge", text) for name, text in _OF_SOURCES.items()},
-    **{f"streamfw_{name}": (kind, text) for kind, name, text in _OTHERS},
+    **{f"streamfw_{name}_total": ("counter", help_text) for _, name, help_text in _COUNTERS},
+    **{f"streamfw_{name}": ("gauge", help_text) for _, name, help_text in _GAUGES},
+    **{f"streamfw_source_{name}": ("gauge", help_text) for name, help_text in _SOURCE_GAUGES.items()},
+    **{f"streamfw_{name}": (kind, help_text) for kind, name, help_text in _OTHER_METRICS},
 }
 """All metrics with one value, with their kind and help. Components may have more gauges."""
 
 
 def collect(app: AppSnapshot) -> list[Metric]:
     """Return the metrics in a snapshot. Subscribers that do not run have only their state and a paused backlog."""
-    return [*_of_subscribers(app), *_of_brokers(app), *_of_components(app), *_of_tasks(app)]
+    return [*_subscriber_metrics(app), *_broker_metrics(app), *_component_metrics(app), *_task_metrics(app)]
 
 
-def _of_subscribers(app: AppSnapshot) -> Iterator[Metric]:
-    for one in app.subscribers:
-        name = one.subscription.name
-        group = one.subscription.group
-        labels = {"subscriber": one.handler, "name": name, "group": group, "broker": one.broker}
-        if one.running or one.paused:
-            yield _known("subscriber_paused", labels, int(one.paused))
-        if one.running or one.paused or one.diagnosis.state == "away":
-            yield _known("subscriber_state", {**labels, "state": one.diagnosis.state}, 1)
+def _subscriber_metrics(app: AppSnapshot) -> Iterator[Metric]:
+    for subscriber in app.subscribers:
+        name = subscriber.subscription.name
+        group = subscriber.subscription.group
+        labels = {"subscriber": subscriber.handler, "name": name, "group": group, "broker": subscriber.broker}
+        if subscriber.running or subscriber.paused:
+            yield _known_metric("subscriber_paused", labels, int(subscriber.paused))
+        if subscriber.running or subscriber.paused or subscriber.diagnosis.state == "away":
+            yield _known_metric("subscriber_state", {**labels, "state": subscriber.diagnosis.state}, 1)
         # A series that ends keeps its last value for minutes if it is pushed, so these never end. Saved alert rules
         # test whether a series of the metric above is present, so that one must never be 0.
         for state in STATES:
-            yield _known("subscriber_in_state", {**labels, "state": state}, int(state == one.diagnosis.state))
-        if one.running:
-            yield from _of_running(one, labels)
-            yield _known("subscriber_draining", labels, int(app.phase == "draining"))
-        elif one.paused:
-            yield from _of_source(one, labels)
-        if one.durations is not None:
+            yield _known_metric(
+                "subscriber_in_state", {**labels, "state": state}, int(state == subscriber.diagnosis.state)
+            )
+        if subscriber.running:
+            yield from _running_subscriber_metrics(subscriber, labels)
+            yield _known_metric("subscriber_draining", labels, int(app.phase == "draining"))
+        elif subscriber.paused:
+            yield from _source_metrics(subscriber, labels)
+        if subscriber.durations is not None:
             yield Metric(
                 name="streamfw_handler_duration_seconds",
                 kind="histogram",
                 help="How long handlers took, with their middleware and transaction.",
                 labels=labels,
-                value=one.durations,
+                value=subscriber.durations,
             )
 
 
-def _of_running(one: SubscriberSnapshot, labels: Mapping[str, str]) -> Iterator[Metric]:
-    for counter, name, text in _COUNTERS:
-        yield _metric("counter", f"{name}_total", text, labels, one.counters[counter])
-    for gauge, name, text in _GAUGES:
-        yield _metric("gauge", name, text, labels, one.gauges[gauge])
-    for case, count in one.cases.items():
-        yield _known("case_messages_total", {**labels, "case": case}, count)
-    yield _known("subscriber_failing", labels, int(one.diagnosis.fails_all))
-    yield _known("source_live", labels, int(one.health.ok))
-    yield from _of_source(one, labels)
+def _running_subscriber_metrics(subscriber: SubscriberSnapshot, labels: Mapping[str, str]) -> Iterator[Metric]:
+    for counter, name, help_text in _COUNTERS:
+        yield _metric("counter", f"{name}_total", help_text, labels, subscriber.counters[counter])
+    for gauge, name, help_text in _GAUGES:
+        yield _metric("gauge", name, help_text, labels, subscriber.gauges[gauge])
+    for case, count in subscriber.cases.items():
+        yield _known_metric("case_messages_total", {**labels, "case": case}, count)
+    yield _known_metric("subscriber_failing", labels, int(subscriber.diagnosis.fails_all))
+    yield _known_metric("source_live", labels, int(subscriber.health.ok))
+    yield from _source_metrics(subscriber, labels)
 
 
-def _of_source(one: SubscriberSnapshot, labels: Mapping[str, str]) -> Iterator[Metric]:
-    for gauge, value in one.source.items():
-        yield _metric("gauge", f"source_{gauge}", _OF_SOURCES.get(gauge, f"{gauge} of its source."), labels, value)
+def _source_metrics(subscriber: SubscriberSnapshot, labels: Mapping[str, str]) -> Iterator[Metric]:
+    for gauge, value in subscriber.source.items():
+        yield _metric("gauge", f"source_{gauge}", _SOURCE_GAUGES.get(gauge, f"{gauge} of its source."), labels, value)
 
 
-def _of_brokers(app: AppSnapshot) -> Iterator[Metric]:
-    for one in app.brokers:
-        labels = {"broker": one.name}
-        yield _known("publishes_total", labels, one.published)
-        yield _known("publish_errors_total", labels, one.refused)
-        if one.alias_of is not None:
-            yield _known("broker_alias", {**labels, "alias_of": one.alias_of}, 1)
-        if one.requests is not None:
-            yield _known("requests_waiting", labels, one.requests)
-        if one.late_replies is not None:
-            yield _known("replies_late_total", labels, one.late_replies)
-        for name, count in one.dropped_broadcasts.items():
-            yield _known("broadcasts_dropped_total", {**labels, "name": name}, count)
+def _broker_metrics(app: AppSnapshot) -> Iterator[Metric]:
+    for broker in app.brokers:
+        labels = {"broker": broker.name}
+        yield _known_metric("publishes_total", labels, broker.published)
+        yield _known_metric("publish_errors_total", labels, broker.refused)
+        if broker.alias_of is not None:
+            yield _known_metric("broker_alias", {**labels, "alias_of": broker.alias_of}, 1)
+        if broker.requests is not None:
+            yield _known_metric("requests_waiting", labels, broker.requests)
+        if broker.late_replies is not None:
+            yield _known_metric("replies_late_total", labels, broker.late_replies)
+        for name, count in broker.dropped_broadcasts.items():
+            yield _known_metric("broadcasts_dropped_total", {**labels, "name": name}, count)
 
 
-def _of_components(app: AppSnapshot) -> Iterator[Metric]:
-    for one in app.components:
-        labels = {"component": one.name}
-        if one.running:
-            yield _known("component_live", labels, int(one.health.ok))
-        for gauge, value in one.gauges.items():
+def _component_metrics(app: AppSnapshot) -> Iterator[Metric]:
+    for component in app.components:
+        labels = {"component": component.name}
+        if component.running:
+            yield _known_metric("component_live", labels, int(component.health.ok))
+        for gauge, value in component.gauges.items():
             yield _metric("gauge", f"component_{gauge}", f"{gauge} of a component.", labels, value)
 
 
-def _of_tasks(app: AppSnapshot) -> Iterator[Metric]:
-    if any(is_task_queue(one.subscription.name) for one in app.subscribers):
+def _task_metrics(app: AppSnapshot) -> Iterator[Metric]:
+    if any(is_task_queue(subscriber.subscription.name) for subscriber in app.subscribers):
         for labels, attempts, seconds in task_counts():
-            yield _known("task_attempts_total", labels, attempts)
-            yield _known("task_seconds_total", labels, seconds)
+            yield _known_metric("task_attempts_total", labels, attempts)
+            yield _known_metric("task_seconds_total", labels, seconds)
 
 
-def _known(name: str, labels: Mapping[str, str], value: float) -> Metric:
-    kind, text = KNOWN[f"streamfw_{name}"]
-    return _metric(kind, name, text, labels, value)
+def _known_metric(name: str, labels: Mapping[str, str], value: float) -> Metric:
+    kind, help_text = KNOWN[f"streamfw_{name}"]
+    return _metric(kind, name, help_text, labels, value)
 
 
-def _metric(kind: Kind, name: str, text: str, labels: Mapping[str, str], value: float) -> Metric:
-    return Metric(name=f"streamfw_{name}", kind=kind, help=text, labels=labels, value=value)
+def _metric(kind: Kind, name: str, help_text: str, labels: Mapping[str, str], value: float) -> Metric:
+    return Metric(name=f"streamfw_{name}", kind=kind, help=help_text, labels=labels, value=value)

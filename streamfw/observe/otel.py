@@ -32,15 +32,18 @@ from .tracing import BrokerFacts, SubscriberFacts
 
 __all__ = ["OtelTracer"]
 
-# Names of the conventions for messaging, or else of those for databases. Other systems have that name as their scheme.
-_SYSTEMS: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq"} | dict.fromkeys(
+# The value of ``messaging.system`` for a URL's scheme, by the conventions for messaging, or else by those for
+# databases. For other systems it is the scheme itself.
+_SYSTEM_BY_SCHEME: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq"} | dict.fromkeys(
     ("rediss", "valkey", "valkeys", "unix", "sentinel"), "redis"
 )
-_TEMPORARY: Final = (REPLY_PREFIX, "amq.rabbitmq.reply-to.", "amq.gen-")
+_TEMPORARY_PREFIXES: Final = (REPLY_PREFIX, "amq.rabbitmq.reply-to.", "amq.gen-")
 Attributes = dict[str, str | int]
 
 
-class _Getter(Getter[Headers]):
+class _HeaderGetter(Getter[Headers]):
+    """Lets a propagator read the trace context from the headers of a message."""
+
     def get(self, carrier: Headers, key: str) -> list[str] | None:
         values = [value.decode(errors="replace") for value in carrier.all(key) if value is not None]
         return values or None
@@ -49,17 +52,19 @@ class _Getter(Getter[Headers]):
         return list(carrier)
 
 
-class _Setter(Setter[dict[str, str]]):
+class _HeaderSetter(Setter[dict[str, str]]):
+    """Lets a propagator write the trace context into a dict, which is then added to the headers."""
+
     def set(self, carrier: dict[str, str], key: str, value: str) -> None:
         carrier[key] = value
 
 
-_GETTER = _Getter()
-_SETTER = _Setter()
+_GETTER = _HeaderGetter()
+_SETTER = _HeaderSetter()
 
 
 class _Current:
-    """A current span until it ends. `context` has the rest of the current context."""
+    """A span that is the current one from now until `end`. `context` has the rest of the current context."""
 
     __slots__ = ("_token", "span")
 
@@ -89,12 +94,12 @@ class OtelTracer:
         self._propagator = propagator
 
     @property
-    def _propagation(self) -> TextMapPropagator:
+    def _active_propagator(self) -> TextMapPropagator:
         return self._propagator if self._propagator is not None else propagate.get_global_textmap()
 
     def start(self, message: Message | MessageBatch, subscriber: SubscriberFacts, /) -> _Current:
-        """Begin the span of a handler."""
-        attributes = _attributes("process", subscriber.system, subscriber.name)
+        """Start the span of a handler."""
+        attributes = _operation_attributes("process", subscriber.system, subscriber.name)
         attributes["messaging.consumer.group.name"] = subscriber.group
         attributes["code.function.name"] = subscriber.subscriber
         # The parent is the publish, whatever span is current. Its baggage continues.
@@ -104,42 +109,46 @@ class OtelTracer:
             attributes["messaging.batch.message_count"] = len(message.messages)
             links = list(self._links(message.messages))
         else:
-            attributes |= _of_message(message)
+            attributes |= _message_attributes(message)
             attributes["streamfw.attempt"] = message.attempt
             context = self._extract(message.headers)
         name = f"process {subscriber.name}"
         return _Current(self._tracer.start_span(name, context, SpanKind.CONSUMER, attributes, links), context)
 
     def _extract(self, headers: Headers) -> Context:
-        return self._propagation.extract(headers, Context(), _GETTER)
+        return self._active_propagator.extract(headers, Context(), _GETTER)
 
     def _links(self, messages: Sequence[Message]) -> Iterator[Link]:
         for message in messages:
-            came_from = trace.get_current_span(self._extract(message.headers)).get_span_context()
-            if came_from.is_valid:
-                yield Link(came_from, {"messaging.message.id": message.message_id})
+            publish_context = trace.get_current_span(self._extract(message.headers)).get_span_context()
+            if publish_context.is_valid:
+                yield Link(publish_context, {"messaging.message.id": message.message_id})
 
     def end(self, span: _Current, outcome: Outcome | None, error: BaseException | None, /) -> None:
         """End the span with its outcome."""
         if error is None:
-            told = "unsettled" if outcome is None else type(outcome).__name__.lower()
-            span.span.set_attribute("streamfw.outcome", told)
+            outcome_name = "unsettled" if outcome is None else type(outcome).__name__.lower()
+            span.span.set_attribute("streamfw.outcome", outcome_name)
         if isinstance(outcome, DeadLetter):
             span.span.set_attribute("error.type", outcome.error_type)
             span.span.set_status(Status(StatusCode.ERROR, outcome.reason))
         span.end(error)
 
     def start_publish(self, message: Outgoing, broker: BrokerFacts, /) -> _Current:
-        """Begin the span of a publish, below the current one, and put its context into the headers."""
-        attributes = _attributes("send", broker.system, message.name) | _of_message(message)
+        """Start the span of a publish, below the current one, and put its context into the headers."""
+        attributes = _operation_attributes("send", broker.system, message.name) | _message_attributes(message)
         # On a log, replies share one lasting address, and a header names the inbox.
-        if message.is_reply and message.name.startswith(_TEMPORARY) and "streamfw-reply-inbox" not in message.headers:
+        if (
+            message.is_reply
+            and message.name.startswith(_TEMPORARY_PREFIXES)
+            and "streamfw-reply-inbox" not in message.headers
+        ):
             attributes["messaging.destination.temporary"] = True
             attributes["messaging.destination.anonymous"] = True
         name = "send" if message.is_reply else f"send {message.name}"  # a span's name has no random part
         span = self._tracer.start_span(name, None, SpanKind.PRODUCER, attributes)
         carrier: dict[str, str] = {}
-        self._propagation.inject(carrier, trace.set_span_in_context(span), _SETTER)
+        self._active_propagator.inject(carrier, trace.set_span_in_context(span), _SETTER)
         if carrier:
             message.headers = message.headers.merged(carrier)
         return _Current(span, None)
@@ -149,17 +158,17 @@ class OtelTracer:
         span.end(error)
 
 
-def _attributes(operation: str, system: str, name: str) -> Attributes:
+def _operation_attributes(operation: str, system: str, name: str) -> Attributes:
     system = system.partition("+")[0].lower()  # without a driver or transport: kafka+tls
     return {
-        "messaging.system": _SYSTEMS.get(system, system),
+        "messaging.system": _SYSTEM_BY_SCHEME.get(system, system),
         "messaging.destination.name": name,
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
     }
 
 
-def _of_message(message: Message | Outgoing) -> Attributes:
+def _message_attributes(message: Message | Outgoing) -> Attributes:
     attributes: Attributes = {"messaging.message.id": message.message_id}
     if isinstance(message.body, bytes):
         attributes["messaging.message.body.size"] = len(message.body)

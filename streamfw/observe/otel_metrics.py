@@ -22,55 +22,60 @@ from .metrics import KNOWN, Distribution, HasMetrics, Metric
 
 __all__ = ["export_metrics"]
 
-_FRESH: Final = 0.5  # seconds in which all instruments of one collection read the same values
-_DURATIONS: Final = "streamfw_handler_duration_seconds"
+_CACHE_SECONDS: Final = 0.5  # seconds in which all instruments of one collection read the same values
+_DURATIONS_METRIC: Final = "streamfw_handler_duration_seconds"
 
 
 def export_metrics(app: HasMetrics, provider: MeterProvider | None = None) -> None:
     """Create an instrument for each metric of `app`. Call it once per app. `provider` defaults to the global one."""
     meter = get_meter("streamfw", meter_provider=provider)
-    reading = _Reading(app)
-    for name, (kind, text) in KNOWN.items():
-        callbacks = [reading.of(name, _value)]
+    cache = _MetricsCache(app)
+    for name, (kind, help_text) in KNOWN.items():
+        callbacks = [cache.callback_for(name, _value)]
         if kind == "counter":
-            meter.create_observable_counter(_dotted(name), callbacks, description=text)
+            meter.create_observable_counter(_otel_name(name), callbacks, description=help_text)
         else:
-            meter.create_observable_gauge(_dotted(name), callbacks, description=text)
+            meter.create_observable_gauge(_otel_name(name), callbacks, description=help_text)
     for suffix, measure, unit in (("count", _count, "{message}"), ("sum", _sum, "s")):
         meter.create_observable_counter(
-            f"streamfw.handler.duration.{suffix}", [reading.of(_DURATIONS, measure)], unit, "Durations of handlers."
+            f"streamfw.handler.duration.{suffix}",
+            [cache.callback_for(_DURATIONS_METRIC, measure)],
+            unit,
+            "Durations of handlers.",
         )
 
 
-def _dotted(name: str) -> str:
+def _otel_name(name: str) -> str:
     return name.removesuffix("_total").replace("_", ".")
 
 
-class _Reading:
+class _MetricsCache:
     """The current metrics, read once per collection."""
 
     def __init__(self, app: HasMetrics) -> None:
         self._app = app
-        self._until = 0.0
-        self._found: Mapping[str, list[Metric]] = {}
+        self._valid_until = 0.0
+        self._by_name: Mapping[str, list[Metric]] = {}
 
-    def of(self, name: str, measure: Callable[[Metric], float]) -> Callable[[CallbackOptions], Iterable[Observation]]:
-        """Return the callback of an instrument."""
+    def callback_for(
+        self, name: str, measure: Callable[[Metric], float]
+    ) -> Callable[[CallbackOptions], Iterable[Observation]]:
+        """Return the callback of the instrument for a metric. `measure` takes the number from each of its values."""
 
         def observe(options: CallbackOptions) -> Iterable[Observation]:
-            return [Observation(measure(one), dict(one.labels)) for one in self._read().get(name, ())]
+            return [Observation(measure(metric), dict(metric.labels)) for metric in self._read().get(name, ())]
 
         return observe
 
     def _read(self) -> Mapping[str, list[Metric]]:
         now = time.monotonic()
-        if now > self._until:
-            found: dict[str, list[Metric]] = {}
+        if now > self._valid_until:
+            by_name: dict[str, list[Metric]] = {}
             for metric in self._app.metrics():
-                found.setdefault(metric.name, []).append(metric)
-            self._found = found
-            self._until = now + _FRESH
-        return self._found
+                by_name.setdefault(metric.name, []).append(metric)
+            self._by_name = by_name
+            self._valid_until = now + _CACHE_SECONDS
+        return self._by_name
 
 
 def _value(metric: Metric) -> float:

@@ -1,7 +1,10 @@
 """Explains the queues in which an outbox keeps messages, for the command line and the dashboard.
 
-Such a queue may have no group, and then looks like a misspelt name. But the queue holds committed messages, which
-nobody should discard. `streamfw.outbox.sharing` names these queues.
+A broker has a *common* queue, ``outbox.NAME``. A *target's* queue adds ``.to-DIGEST``. A *held* queue adds a further
+digest, and has messages that the broker refuses.
+
+Such a queue may have no group, and then looks like a misspelt name. But the queue holds committed messages, which must
+not be discarded. `streamfw.outbox.sharing` names these queues.
 """
 
 from __future__ import annotations
@@ -12,9 +15,9 @@ from typing import Final, NamedTuple
 from streamfw.message import Message
 
 NAME_HEADER: Final = "streamfw-outbox-name"
-RELAY: Final = "relay"
+RELAY_GROUP: Final = "relay"
 """The usual group of these queues."""
-_NAME: Final = re.compile(r"outbox\..+?(\.to-[0-9a-f]{12}(?P<held>\.[0-9a-f]{12}(\.left)?)?)?", re.DOTALL)
+_OUTBOX_QUEUE_NAME: Final = re.compile(r"outbox\..+?(\.to-[0-9a-f]{12}(?P<held>\.[0-9a-f]{12}(\.left)?)?)?", re.DOTALL)
 
 
 class OutboxWait(NamedTuple):
@@ -28,7 +31,7 @@ class OutboxWait(NamedTuple):
 def outbox_wait(name: str, refused_name: str = "") -> OutboxWait | None:
     """Return why messages wait in the common queue of a broker, in a target's queue or in a held queue. None for any
     other name. `refused_name`: the name of the messages in a held queue."""
-    match = _NAME.fullmatch(name)
+    match = _OUTBOX_QUEUE_NAME.fullmatch(name)
     if match is None or name.endswith(".dead"):
         return None
     if match["held"]:
@@ -39,6 +42,6 @@ def outbox_wait(name: str, refused_name: str = "") -> OutboxWait | None:
     return OutboxWait(f"The outbox messages in {name} wait for a relay", advice, "no relay")
 
 
-def name_of(row: Message) -> str:
-    """Return the name of a row's message. Empty for a malformed row."""
+def destination_of(row: Message) -> str:
+    """Return the name that the message in an outbox's row was published to. Empty for a malformed row."""
     return (row.headers.raw(NAME_HEADER) or b"").decode(errors="replace")

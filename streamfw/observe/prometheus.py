@@ -45,13 +45,13 @@ class AppCollector(Collector):
         for metric in self._app.metrics():
             family = families.get(metric.name)
             if family is None:
-                family = _family(metric)
+                family = _new_family(metric)
                 families[metric.name] = family
-            _add(family, metric)
+            _add_sample(family, metric)
         yield from families.values()
 
 
-def _family(metric: Metric) -> Family:
+def _new_family(metric: Metric) -> Family:
     labels = list(metric.labels)
     if metric.kind == "counter":
         return CounterMetricFamily(metric.name, metric.help, labels=labels)
@@ -60,7 +60,7 @@ def _family(metric: Metric) -> Family:
     return HistogramMetricFamily(metric.name, metric.help, labels=labels)
 
 
-def _add(family: Family, metric: Metric) -> None:
+def _add_sample(family: Family, metric: Metric) -> None:
     labels = list(metric.labels.values())
     value = metric.value
     if isinstance(family, HistogramMetricFamily) and isinstance(value, Distribution):

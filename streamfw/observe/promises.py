@@ -1,4 +1,5 @@
-"""Finds the promises that do not hold for a subscriber.
+"""Finds the promises that do not hold for a subscriber. The promises are the guarantees that all brokers give, in
+`PROMISES`. One that does not hold is an *exception*, and an `Exemption` states it with its reason.
 
 An exception has one of two origins. A broker declares it in `Broker.exemptions_of`, or it follows from the capabilities
 and the subscription, on any broker. The other promises hold only if the broker has made a declaration. Without one,
@@ -16,14 +17,14 @@ from typing import Final, NamedTuple
 from streamfw.broker import PROMISES, Broker, Capabilities, Exemption, Subscription
 from streamfw.brokerkit.own_tables.guarantees import table_exemptions
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.contracts.broadcasts import is_broadcast, seen_from
+from streamfw.contracts.broadcasts import effective_broker, is_broadcast
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.errors.passwords import without_passwords
 
 __all__ = [
     "IN_MEMORY",
+    "NEW_GROUP_PROMISE",
     "PROMISES",
-    "REPLAYS",
     "Standing",
     "exceptions_of",
     "exemptions_for",
@@ -44,7 +45,7 @@ _TITLES: Final = {
     "requeue renews": "requeue resets expiry",
 }
 
-REPLAYS: Final = "new group"
+NEW_GROUP_PROMISE: Final = "new group"
 """An exception to this promise means that a new group reads the whole history."""
 IN_MEMORY: Final = Exemption(
     ("delivery", "crash counts", "poison message"),
@@ -73,8 +74,11 @@ _NO_REPLIES: Final = Exemption(("requests",), "the broker has no replies, so req
 
 
 class Standing(NamedTuple):
-    """The promises of one subscriber. `exceptions`: those that do not hold, with their reasons. `unknown`: why nothing
-    is known of the others, or None if they hold."""
+    """Which promises hold for one subscriber.
+
+    `exceptions`: those that do not hold, with their reasons. `unknown`: why nothing is known of the others, or None if
+    they hold.
+    """
 
     exceptions: Mapping[str, str]
     unknown: str | None
@@ -92,14 +96,17 @@ def has_declared(broker: Broker, subscription: Subscription) -> bool:
 
 def exceptions_of(broker: Broker, subscription: Subscription) -> dict[str, str]:
     """Return the promises that are known not to hold for a subscription, each with its reason."""
-    return _reasons(exemptions_for(broker, subscription))
+    return _reasons_by_promise(exemptions_for(broker, subscription))
 
 
 def exemptions_for(broker: Broker, subscription: Subscription) -> list[Exemption]:
-    """Return the declared exceptions, and then those of any broker. The first one of a promise gives its reason."""
-    broker = seen_from(subscription.name, broker)
-    implied = _implied(broker.capabilities_of(subscription), subscription, broker.process_local)
-    return [*_declared(broker, subscription), *implied]
+    """Return the declared exceptions, and then those that hold on any broker.
+
+    The first one of a promise gives its reason.
+    """
+    broker = effective_broker(subscription.name, broker)
+    implied = _implied_exemptions(broker.capabilities_of(subscription), subscription, broker.process_local)
+    return [*_declared_exemptions(broker, subscription), *implied]
 
 
 def standing_of(broker: Broker, subscription: Subscription) -> Standing:
@@ -111,31 +118,39 @@ def standing_of(broker: Broker, subscription: Subscription) -> Standing:
         unknown = _why_unknown(broker, subscription) or _why_store_unknown(subscription)
         return Standing(exceptions_of(broker, subscription), unknown)
     except Exception as error:
-        known = standing_without_broker(broker.capabilities_of(subscription), subscription, broker.process_local)
-        why = f"exemptions_of raised {type(error).__name__}: {without_passwords(str(error))}"
-        return known._replace(unknown=why)
+        standing = standing_without_broker(broker.capabilities_of(subscription), subscription, broker.process_local)
+        reason = f"exemptions_of raised {type(error).__name__}: {without_passwords(str(error))}"
+        return standing._replace(unknown=reason)
 
 
 def unknown_guarantees(broker: Broker, subscriptions: Sequence[Subscription]) -> list[str]:
-    """Return a sentence for each reason why the guarantees of a broker are unknown. `subscriptions`: those of an app to
-    it. A broker without any, such as a store, is asked about a plain name."""
-    reasons = [standing_of(broker, one).unknown for one in subscriptions or [Subscription("any")]]
-    return [f"The guarantees of {broker.describe()} are unknown: {why}." for why in dict.fromkeys(reasons) if why]
+    """Return a sentence for each reason why the guarantees of a broker are unknown.
+
+    `subscriptions`: the app's subscriptions to it. A broker without any, such as a store, is checked with a plain name.
+    """
+    reasons = [standing_of(broker, subscription).unknown for subscription in subscriptions or [Subscription("any")]]
+    return [
+        f"The guarantees of {broker.describe()} are unknown: {reason}." for reason in dict.fromkeys(reasons) if reason
+    ]
 
 
-def standing_without_broker(can: Capabilities, subscription: Subscription, process_local: bool) -> Standing:
+def standing_without_broker(capabilities: Capabilities, subscription: Subscription, process_local: bool) -> Standing:
     """Return what follows from the capabilities and the subscription alone."""
-    return Standing(_reasons(_implied(can, subscription, process_local)), "no broker has declared its exceptions")
+    return Standing(
+        _reasons_by_promise(_implied_exemptions(capabilities, subscription, process_local)),
+        "no broker has declared its exceptions",
+    )
 
 
 def _why_unknown(broker: Broker, subscription: Subscription) -> str | None:
     """Return why a broker cannot be taken to keep its promises, or None if a declaration covers the subscription."""
-    kind = type(broker)
+    broker_class = type(broker)
     if not has_declared(broker, subscription):
-        return f"{kind.__name__} does not declare its exceptions (Broker.exemptions_of)"
-    if (base := _replaced_base(kind)) is not None:
+        return f"{broker_class.__name__} does not declare its exceptions (Broker.exemptions_of)"
+    if (base := _replaced_base(broker_class)) is not None:
         return (
-            f"{kind.__name__} replaces the connections of {base.__name__}, and does not declare its own exceptions "
+            f"{broker_class.__name__} replaces the connections of {base.__name__}, and does not declare its own "
+            "exceptions "
             "(Broker.exemptions_of)"
         )
     return None
@@ -146,35 +161,39 @@ def _why_store_unknown(subscription: Subscription) -> str | None:
     source = subscription.source
     if not isinstance(source, StoreBackedSource) or source.store_broker is None:
         return None
-    why = _why_unknown(source.store_broker, Subscription(subscription.name, subscription.group))
-    return None if why is None else f"the group's state is in the store {source.store!r}, and {why}"
+    reason = _why_unknown(source.store_broker, Subscription(subscription.name, subscription.group))
+    return None if reason is None else f"the group's state is in the store {source.store!r}, and {reason}"
 
 
-def _replaced_base(kind: type[Broker]) -> type[Broker] | None:
-    """Return the class that `kind` inherits its declaration from, if `kind` no longer uses the connections of that
-    class. The connections keep the promises, so the declaration says nothing of other ones."""
-    base = next(one for one in kind.__mro__ if "exemptions_of" in vars(one))
+def _replaced_base(broker_class: type[Broker]) -> type[Broker] | None:
+    """Return the class that `broker_class` inherits its declaration from, if `broker_class` no longer uses the
+    connections of that class. The connections keep the promises, so the declaration says nothing of other ones.
+    """
+    base = next(cls for cls in broker_class.__mro__ if "exemptions_of" in vars(cls))
     if not issubclass(base, Broker) or "new_connection" in base.__abstractmethods__:
         return None
-    if kind.new_connection is base.new_connection and kind.connect is base.connect:
+    if broker_class.new_connection is base.new_connection and broker_class.connect is base.connect:
         return None
     return base
 
 
-def _declared(broker: Broker, subscription: Subscription) -> Sequence[Exemption]:
+def _declared_exemptions(broker: Broker, subscription: Subscription) -> Sequence[Exemption]:
+    """Return what `Broker.exemptions_of` declares. Raises `TypeError` if that is no list of `Exemption`."""
     declared = broker.exemptions_of(subscription)
     if declared is None:
         return ()
     if isinstance(declared, Iterable):
         declared = list(declared)
-        if all(isinstance(one, Exemption) for one in declared):
+        if all(isinstance(exemption, Exemption) for exemption in declared):
             return declared
     raise TypeError(
         f"{type(broker).__name__}.exemptions_of returned {declared!r}: return a list of streamfw.broker.Exemption"
     )
 
 
-def _implied(can: Capabilities, subscription: Subscription, process_local: bool) -> Iterator[Exemption]:
+def _implied_exemptions(
+    capabilities: Capabilities, subscription: Subscription, process_local: bool
+) -> Iterator[Exemption]:
     """Yield the exceptions that hold on any broker."""
     source = subscription.source
     permits = subscription.permits
@@ -183,34 +202,34 @@ def _implied(can: Capabilities, subscription: Subscription, process_local: bool)
     if is_broadcast(subscription.name):
         yield Exemption(_AT_MOST_ONCE.promises, "a broadcast reaches each listening process at most once")
         yield Exemption(_NO_REPLIES.promises, "a broadcast has no replies")
-    if can.at_most_once:
+    if capabilities.at_most_once:
         yield _AT_MOST_ONCE
         yield _RETRY_NOT_STORED
-    if can.attempts == "process":
+    if capabilities.attempts == "process":
         yield _DELIVERIES_NOT_RECORDED
     if isinstance(source, StoreBackedSource):
         yield from source.exemptions
     if isinstance(source, QueueTable):
-        yield from table_exemptions(source, can)
+        yield from table_exemptions(source, capabilities)
     if subscription.ordered_by == "partition":
         yield _PARTITION_IN_SEQUENCE
     if subscription.workers > 1 and permits is not None and permits.total is not None:
         yield _KEPT_FOR_LIMIT
-    if not can.kept:
+    if not capabilities.kept:
         yield _NOT_KEPT
-    if not can.replies:
+    if not capabilities.replies:
         yield _NO_REPLIES
 
 
-def _reasons(exemptions: Iterable[Exemption]) -> dict[str, str]:
+def _reasons_by_promise(exemptions: Iterable[Exemption]) -> dict[str, str]:
     """Return the reason of each promise that is named, and of each promise that depends on one of those."""
-    found: dict[str, str] = {}
-    for one in exemptions:
-        for promise in one.promises:
-            found.setdefault(promise, one.reason)
-    if "poison message" in found:
-        found["many killers"] = "see the promise 'poison message'"
-    if "pause lasts" in found:
-        found.setdefault("many restarts", "a retry's pause is not stored")
-        found.setdefault("many retries", "a retry's pause is not stored")
-    return found
+    reasons: dict[str, str] = {}
+    for exemption in exemptions:
+        for promise in exemption.promises:
+            reasons.setdefault(promise, exemption.reason)
+    if "poison message" in reasons:
+        reasons["many killers"] = "see the promise 'poison message'"
+    if "pause lasts" in reasons:
+        reasons.setdefault("many restarts", "a retry's pause is not stored")
+        reasons.setdefault("many retries", "a retry's pause is not stored")
+    return reasons

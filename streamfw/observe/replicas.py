@@ -12,67 +12,79 @@ from typing import NamedTuple
 
 from streamfw.util.quantities import counted
 
-from .findings import Finding, sentence
+from .findings import Finding, as_sentence
 from .http.activity import SubscriberActivity
 from .http.reports import Report
 
 
 class _Replica(NamedTuple):
+    """One subscriber in one process. `subscriber`: its handler, broker, name and group."""
+
     process: str
     subscriber: tuple[str, str, str, str]
     run_id: str  # containers can have the same host name and pid
 
 
-class Replicas:
+class ReplicaComparison:
     """Compares successive readings of the same processes."""
 
     def __init__(self) -> None:
-        self._last: dict[_Replica, SubscriberActivity] = {}
-        self._succeeded_beside: dict[_Replica, set[_Replica]] = {}  # for each replica that fails every message
+        self._last_reading: dict[_Replica, SubscriberActivity] = {}
+        # For each replica that fails every message: the others that have succeeded since.
+        self._working_peers: dict[_Replica, set[_Replica]] = {}
 
     def add(self, reports: Mapping[str, Sequence[Report]]) -> None:
-        """Note a reading: the reports of each address."""
-        now = {
+        """Record a reading: the reports of each address."""
+        reading = {
             _Replica(
                 f"process {report.pid} ({address})",
-                (one.handler, one.broker, one.name, one.group),
+                (activity.handler, activity.broker, activity.name, activity.group),
                 report.activity.run_id,
-            ): one
-            for address, some in reports.items()
-            for report in some
-            for one in report.activity.subscribers
+            ): activity
+            for address, address_reports in reports.items()
+            for report in address_reports
+            for activity in report.activity.subscribers
         }
-        succeeded = [replica for replica in now.keys() & self._last.keys() if self._has_succeeded(replica, now)]
-        before = self._succeeded_beside
-        self._succeeded_beside = {}
-        self._last = now
-        failing = [replica for replica, one in now.items() if one.diagnosis and one.diagnosis.fails_all]
+        succeeded = [
+            replica for replica in reading.keys() & self._last_reading.keys() if self._has_succeeded(replica, reading)
+        ]
+        earlier_peers = self._working_peers
+        self._working_peers = {}
+        self._last_reading = reading
+        failing = [
+            replica for replica, activity in reading.items() if activity.diagnosis and activity.diagnosis.fails_all
+        ]
         for replica in failing:
             others = set[_Replica]()
-            if replica in before:
-                others = before[replica] | {other for other in succeeded if other.subscriber == replica.subscriber}
-            self._succeeded_beside[replica] = others.intersection(now).difference(failing)
+            if replica in earlier_peers:
+                others = earlier_peers[replica] | {
+                    other for other in succeeded if other.subscriber == replica.subscriber
+                }
+            self._working_peers[replica] = others.intersection(reading).difference(failing)
 
-    def _has_succeeded(self, replica: _Replica, now: Mapping[_Replica, SubscriberActivity]) -> bool:
-        before = self._last[replica].counters.get("acked")  # a paused subscriber reports none
-        return before is not None and now[replica].counters.get("acked", 0) > before
+    def _has_succeeded(self, replica: _Replica, reading: Mapping[_Replica, SubscriberActivity]) -> bool:
+        """Return whether a replica has acknowledged a message since the last reading."""
+        acked_before = self._last_reading[replica].counters.get("acked")  # a paused subscriber reports none
+        return acked_before is not None and reading[replica].counters.get("acked", 0) > acked_before
 
     @property
     def is_undecided(self) -> bool:
-        """Whether a further reading could show that a process fails beside others."""
-        failing = self._succeeded_beside
+        """Whether a further reading could show that a process fails while others succeed."""
+        failing = self._working_peers
         subscribers = {replica.subscriber for replica, others in failing.items() if not others}
-        return any(replica.subscriber in subscribers for replica in self._last.keys() - failing.keys())
+        return any(replica.subscriber in subscribers for replica in self._last_reading.keys() - failing.keys())
 
     def findings(self) -> Iterator[Finding]:
-        """Yield one finding for each subscriber and process that fails beside others."""
-        for replica, others in self._succeeded_beside.items():
-            one = self._last[replica]
-            if others and one.diagnosis is not None:
-                elsewhere = f"It succeeds in {len(others)} of {counted(self._count(replica) - 1, 'other replica')}"
+        """Yield one finding for each subscriber and process that fails while others succeed."""
+        for replica, others in self._working_peers.items():
+            activity = self._last_reading[replica]
+            if others and activity.diagnosis is not None:
+                elsewhere = (
+                    f"It succeeds in {len(others)} of {counted(self._count_replicas(replica) - 1, 'other replica')}"
+                )
                 advice = "Check the configuration and the network of this process, or stop it."
-                title = f"Subscriber {one.handler} fails every message in {replica.process}"
-                yield Finding("failing", title, f"{elsewhere}. {advice} {sentence(one.diagnosis.reason)}")
+                title = f"Subscriber {activity.handler} fails every message in {replica.process}"
+                yield Finding("failing", title, f"{elsewhere}. {advice} {as_sentence(activity.diagnosis.reason)}")
 
-    def _count(self, replica: _Replica) -> int:
-        return sum(other.subscriber == replica.subscriber for other in self._last)
+    def _count_replicas(self, replica: _Replica) -> int:
+        return sum(other.subscriber == replica.subscriber for other in self._last_reading)

@@ -1,4 +1,4 @@
-"""A read-only picture of an app: its subscribers and brokers, what they guarantee and have counted, what runs.
+"""A read-only snapshot of an app: its subscribers and brokers, what they guarantee and have counted, what runs.
 
 `App.snapshot` takes it. Metrics, health and the command line read it. Taking one copies some integers. It does no I/O,
 takes no lock, and works from any thread.

@@ -7,15 +7,16 @@ import threading
 from typing import Final
 
 _lock: Final = threading.Lock()
+# The number of attempts and their seconds, by the task and whether they failed.
 _counts: Final[dict[tuple[str, bool], tuple[int, float]]] = {}
 
 
 def count_attempt(task: str, seconds: float, *, failed: bool) -> None:
     """Count one call of a task. Thread-safe."""
     with _lock:
-        attempts, total = _counts.get((task, failed), (0, 0.0))
-        _counts[task, failed] = attempts + 1, total + seconds
-        _counts.setdefault((task, not failed), (0, 0.0))  # so that `increase()` sees the first failure
+        attempts, total_seconds = _counts.get((task, failed), (0, 0.0))
+        _counts[task, failed] = attempts + 1, total_seconds + seconds
+        _counts.setdefault((task, not failed), (0, 0.0))  # so that Prometheus's ``increase()`` sees the first failure
 
 
 def task_counts() -> list[tuple[dict[str, str], int, float]]:

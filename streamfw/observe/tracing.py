@@ -1,8 +1,8 @@
-"""The interface for tracing. A `Tracer` sees the begin and end of each handler and publish.
+"""The interface for tracing. A `Tracer` sees the start and the end of each handler and publish.
 
     app = App(ship, tracer=OtelTracer())
 
-It is built into the compiled calls. Without a tracer, this costs nothing.
+The build wraps the calls of handlers and publishes in it. Without a tracer there is no wrapper, and no cost.
 """
 
 from __future__ import annotations
@@ -75,25 +75,25 @@ class Tracer(Protocol[S]):
         ...
 
 
-class _Guard:
-    """Calls a tracer and catches its errors."""
+class _TracerGuard:
+    """Calls the methods of a tracer. If one raises, the call returns None, and only the first error is logged."""
 
     def __init__(self) -> None:
-        self._told = False
+        self._has_warned = False
 
     def __call__(self, hook: Callable[..., Any], *args: Any) -> Any:
         try:
             return hook(*args)
         except Exception as error:
-            if not self._told:
-                self._told = True
+            if not self._has_warned:
+                self._has_warned = True
                 logger.warning("the tracer's %s failed (told once): %r", hook.__name__, error, exc_info=error)
             return None
 
 
 def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
     """Return `call` with a span of `tracer`."""
-    guard = _Guard()
+    guard = _TracerGuard()
 
     async def call_traced(message: Any) -> Any:
         span = guard(tracer.start, message, facts)
@@ -102,33 +102,37 @@ def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
             answers = () if span is None else answers_for(message, result)
         except BaseException as error:
             if span is not None:
-                guard(tracer.end, span, *_ended(_answers_of_error(message, error)))
+                guard(tracer.end, span, *_outcome_and_error(_answers_of_error(message, error)))
             raise
         if span is not None:
-            guard(tracer.end, span, *_ended(answers))
+            guard(tracer.end, span, *_outcome_and_error(answers))
         return result
 
     return call_traced
 
 
 def _answers_of_error(message: Message | MessageBatch, error: BaseException) -> list[Answer]:
+    """Return the answers for a handler that has raised.
+
+    If the error does not fit the call, its `TypeError` or `IndexError` counts instead.
+    """
     try:
         return answers_for(message, error)
     except (TypeError, IndexError) as mistake:
         return answers_for(message, mistake)
 
 
-def _ended(answers: Sequence[Answer]) -> tuple[Outcome | None, BaseException | None]:
+def _outcome_and_error(answers: Sequence[Answer]) -> tuple[Outcome | None, BaseException | None]:
     """Return the outcome and the error of the first answer that is no success."""
-    said = next((answer.said for answer in answers if not answer.is_success), ACK)
-    if isinstance(said, Release):
+    result = next((answer.outcome_or_error for answer in answers if not answer.is_success), ACK)
+    if isinstance(result, Release):
         return None, None
-    return (said, None) if isinstance(said, Outcome) else (None, said)
+    return (result, None) if isinstance(result, Outcome) else (None, result)
 
 
 def traced_publish(send: NextPublish, tracer: Tracer[Any], facts: BrokerFacts) -> NextPublish:
     """Return `send` with a span of `tracer`."""
-    guard = _Guard()
+    guard = _TracerGuard()
 
     async def send_traced(message: Outgoing) -> None:
         span = guard(tracer.start_publish, message, facts)
@@ -145,21 +149,24 @@ def traced_publish(send: NextPublish, tracer: Tracer[Any], facts: BrokerFacts) -
 
 
 def timed(call: Call, durations: Histogram, clock: Callable[[], float]) -> Call:
-    """Return `call` with counted durations."""
+    """Wrap `call`, so that the duration of each call is counted in `durations`."""
     observe = durations.observe
 
     async def call_timed(message: Any) -> Any:
-        began = clock()
+        started_at = clock()
         try:
             return await call(message)
         finally:
-            observe(clock() - began)
+            observe(clock() - started_at)
 
     return call_timed
 
 
 class Observation:
-    """What to observe of an app's handlers and publishes. Decided at build."""
+    """The tracer of an app, and whether it measures durations.
+
+    The build gets the wrappers for handlers and publishes from it.
+    """
 
     def __init__(self, tracer: Tracer[Any] | None, durations: bool) -> None:
         self._tracer = tracer
@@ -168,7 +175,7 @@ class Observation:
     def around_publishes(self, facts: BrokerFacts) -> Callable[[NextPublish], NextPublish]:
         """Return the wrapper for the publishes of a broker."""
         tracer = self._tracer
-        return _as_it_is if tracer is None else lambda send: traced_publish(send, tracer, facts)
+        return _unwrapped if tracer is None else lambda send: traced_publish(send, tracer, facts)
 
     def around_handler(
         self, facts: SubscriberFacts, durations: bool | None, shared: Histogram | None = None
@@ -186,5 +193,5 @@ class Observation:
         return around, histogram
 
 
-def _as_it_is(send: NextPublish) -> NextPublish:
+def _unwrapped(send: NextPublish) -> NextPublish:
     return send

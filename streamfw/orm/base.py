@@ -1,4 +1,8 @@
-"""The base of the components that run handlers in a transaction of an ORM."""
+"""The base of the components that run handlers in a transaction of an ORM.
+
+The ORM *lends* one of its connections to the transaction of a message, so that the handler's writes and streamfw's own
+statements commit together. An *escape* is an effect that stays although the transaction around it is rolled back.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import ClassVar, Final
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.contracts.store.sql import Loan, Origin, SqlStore
 from streamfw.contracts.store.transactions import Terms, Transactions, UnitOfWork
@@ -35,11 +39,11 @@ class Orm(Component, ABC):
     """Makes the ORM of `def` handlers without a session. Set by the Django application."""
     session: type | None = None
     driver: str | None = None
-    _joins = False
+    _joins_sessions = False  # whether all of the ORM's sessions in a handler join its transaction
 
     def __init__(self, store: str | None) -> None:
         self.store = store
-        self._stores: set[str] = set()
+        self._sql_stores: set[str] = set()  # the SQL brokers in which its subscribers have their transactions
 
     @abstractmethod
     async def _lend(self, origin: Origin | None) -> Loan:
@@ -49,16 +53,25 @@ class Orm(Component, ABC):
         """Return what the transactions of this app need of the ORM."""
         return ()
 
-    def _joining(self, call: Call) -> Call:
-        """Return `call` so that all of the ORM's sessions in it join its transaction. Only called if it `_joins`."""
+    def _with_joined_sessions(self, call: Call) -> Call:
+        """Wrap `call`, so that all of the ORM's sessions in it join its transaction.
+
+        Only called if `_joins_sessions` is set.
+        """
         return call
 
     async def _lend_beside_memory(self) -> Loan:
-        """Take a connection on which no store works. So it may be that of a test, whose transaction is open."""
+        """Take a connection for a transaction of the memory broker.
+
+        No store works on it, so it may be that of a test, whose transaction is open.
+        """
         return await self._lend(None)
 
     async def lend(self, origin: Origin | None, beside_memory: bool = False) -> Loan:
-        """See `Lender.lend`."""
+        """Take a connection, as `Lender.lend` describes.
+
+        An error of the ORM becomes `BrokerUnavailable`, or `BrokerRefused` if it is a programming error.
+        """
         try:
             if beside_memory:
                 return await self._lend_beside_memory()
@@ -66,19 +79,28 @@ class Orm(Component, ABC):
         except BrokerError:
             raise
         except Exception as error:
-            if beside_memory and (host := HOST.get()) is not None:  # no outage, which would pass
+            # In a test this is no outage, so waiting would not help.
+            if beside_memory and (host := SYNC_TEST_THREAD.get()) is not None:
                 host.report(error, "when the transaction of a handler was to begin")
             text = str(error).partition("\n")[0][:300]
-            kind = BrokerRefused if isinstance(error, TypeError | AttributeError | ImportError) else BrokerUnavailable
-            raise kind(f"the ORM has no connection: {type(error).__name__}: {text}") from error
+            error_class = (
+                BrokerRefused if isinstance(error, TypeError | AttributeError | ImportError) else BrokerUnavailable
+            )
+            raise error_class(f"the ORM has no connection: {type(error).__name__}: {text}") from error
 
     def check(self, use: ComponentUse) -> Iterable[str]:
-        """See `Component.check`."""
+        """Yield the mistakes: an unknown store, missing private parts of the ORM, or a driver that does not fit a
+        store.
+        """
         if self.store is not None and self.store not in use.brokers:
             yield f"store={self.store!r}: there is no such broker"
-        self._stores = {one.store for one in use.subscribers if one.store and use.brokers[one.store].offers(SqlStore)}
+        self._sql_stores = {
+            subscriber.store
+            for subscriber in use.subscribers
+            if subscriber.store and use.brokers[subscriber.store].offers(SqlStore)
+        }
         yield from (parts.problem for parts in self._private_parts() if parts.problem)
-        for store in sorted(self._stores):
+        for store in sorted(self._sql_stores):
             connection = SqlStore.of(use.brokers[store].new_connection())
             drivers = connection.orm_drivers
             if self.driver not in (None, *drivers):
@@ -87,8 +109,8 @@ class Orm(Component, ABC):
                 yield from connection.driver_mistakes(self.driver)
 
     async def begin(self, app: RunningApp) -> None:
-        """Open a transaction, so that a wrong database ends the start."""
-        for store in self._stores if self.driver is not None else ():
+        """Open a transaction in each store, so that a wrong database makes the start fail."""
+        for store in self._sql_stores if self.driver is not None else ():
             unit = Transactions.of(app.connection(store)).transaction()
             assert isinstance(unit, UnitOfWork)
             unit.terms = Terms(lender=self)
@@ -96,7 +118,7 @@ class Orm(Component, ABC):
                 pass
 
 
-def on_loan(handler: Callable[..., object]) -> Callable[..., object]:
+def run_on_loan(handler: Callable[..., object]) -> Callable[..., object]:
     """Return `handler` so that it runs on the ORM's connection of the current transaction."""
 
     def call(*args: object, **kwargs: object) -> object:
@@ -109,13 +131,13 @@ def on_loan(handler: Callable[..., object]) -> Callable[..., object]:
     return call
 
 
-def watch_orms(warns: bool, locks_file: bool = False) -> None:
-    """Begin to notice escapes through the ORMs that the program has imported.
+def watch_orms(should_warn: bool, locks_file: bool = False) -> None:
+    """Start to detect escapes through the ORMs that the program has imported.
 
-    `warns`: the setting `transaction_warnings`. `locks_file`: whether a handler has its transaction in SQLite.
+    `should_warn`: the setting `transaction_warnings`. `locks_file`: whether a handler has its transaction in SQLite.
     """
-    Warnings.are_on = warns
-    if warns and "django.db" in sys.modules:
+    Warnings.are_on = should_warn
+    if should_warn and "django.db" in sys.modules:
         from .django_escapes import watch_connections
 
         watch_connections()
@@ -124,11 +146,11 @@ def watch_orms(warns: bool, locks_file: bool = False) -> None:
 
         if locks_file:
             refuse_locked_writes()
-        if warns:
+        if should_warn:
             watch_engines()
 
 
-def is_lost(driver: object) -> bool:
+def is_connection_closed(driver: object) -> bool:
     """Return whether the connection of a driver has ended. The ORM does not see the errors of the store's statements,
     and would keep it for ever."""
     closed = getattr(driver, "closed", False) or getattr(driver, "is_closed", bool)()  # psycopg, asyncpg
@@ -136,9 +158,11 @@ def is_lost(driver: object) -> bool:
 
 
 @asynccontextmanager
-async def beside_memory(orm: Orm, entered: AbstractAsyncContextManager[UnitOfWork]) -> AsyncGenerator[UnitOfWork, None]:
-    """Yield a transaction of the memory broker that commits one of `orm` first."""
-    async with entered as unit:
+async def with_orm_transaction(
+    orm: Orm, memory_transaction: AbstractAsyncContextManager[UnitOfWork]
+) -> AsyncGenerator[UnitOfWork, None]:
+    """Yield a transaction of the memory broker that has a transaction of `orm` attached. It commits the ORM's first."""
+    async with memory_transaction as unit:
         loan = await orm.lend(None, beside_memory=True)
         unit.loan = loan
         unit.watch = loan.watch
@@ -149,7 +173,7 @@ async def beside_memory(orm: Orm, entered: AbstractAsyncContextManager[UnitOfWor
             await loan.end(isinstance(outcome, Ack))
             await finish(outcome)
 
-        vars(unit)["finish"] = finish_both
+        vars(unit)["finish"] = finish_both  # replaces the method on this one instance
         try:
             yield unit
         finally:

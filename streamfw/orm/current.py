@@ -11,13 +11,13 @@ from streamfw.broker import Broker
 from streamfw.brokerkit.private.django import CALLERS
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import UnitOfWork
-from streamfw.contracts.store.watch import outlived
+from streamfw.contracts.store.watch import outlived_handler_error
 from streamfw.errors import BrokerRefused, StreamError
 from streamfw.unit_of_work import CURRENT_STEPS, current_unit
 from streamfw.util.addresses import same_broker
 
 
-class OfHandler(NamedTuple):
+class HandlerTransaction(NamedTuple):
     """The transaction of the running handler, and the connection or session through which another app joins it."""
 
     unit: UnitOfWork
@@ -54,11 +54,12 @@ def current_transaction(connection: object = None) -> object:
     if hasattr(connection, "session_factory") and callable(connection):  # a scoped session
         connection = connection()
     unit = current_unit()
-    own = None if unit is None else unit.connection if unit.loan is None else unit.loan.handle()
-    if connection is not None and connection is not own and _is_open(connection):
+    handler_connection = None if unit is None else unit.connection if unit.loan is None else unit.loan.handle()
+    # The handler's own connection is dealt with below.
+    if connection is not None and connection is not handler_connection and _is_open(connection):
         return connection
     if unit is not None:
-        return OfHandler(unit, own)
+        return HandlerTransaction(unit, handler_connection)
     if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
         if CALLERS.problem:
             raise BrokerRefused(CALLERS.problem)
@@ -78,7 +79,7 @@ def current_connection() -> Any:
     if unit is None:
         return None
     if (steps := CURRENT_STEPS.get(None)) is not None and steps.committed is not None:
-        raise outlived()
+        raise outlived_handler_error()
     if unit.watch is None or unit.connection is None or not unit._is_of_database:
         raise BrokerRefused(
             "current_connection(): the handler's transaction is not in a database: set `store`. In a test, pass "
@@ -95,10 +96,10 @@ def is_part_of(unit: UnitOfWork, using: object) -> bool:
 
 
 def _is_open(connection: Any) -> bool:
-    """Return whether a transaction is open. In doubt it is, so that the publish examines the connection."""
+    """Return whether a transaction is open. In doubt, return True, so that the publish examines the connection."""
     for name in ("in_atomic_block", "in_transaction", "is_in_transaction"):  # Django, SQLAlchemy and sqlite3, asyncpg
-        if (answer := getattr(connection, name, None)) is not None:
-            return bool(answer() if callable(answer) else answer)
+        if (state := getattr(connection, name, None)) is not None:
+            return bool(state() if callable(state) else state)
     if hasattr(connection, "pgconn"):
         return bool(connection.info.transaction_status.name != "IDLE")
     return bool(getattr(connection, "server_status", 1) & 1)  # MySQL's SERVER_STATUS_IN_TRANS

@@ -11,7 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.brokerkit.private.asgiref import LOCALS
 from streamfw.brokerkit.private.django import TRANSACTIONS
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.contracts.store.sql import Loan, Origin, in_thread
 from streamfw.orm.base import Orm
@@ -33,10 +33,10 @@ class Database(Orm):
         super().__init__(store)
         self.name = f"Django database {alias}"
         self._alias = alias
-        self._idle: list[BaseDatabaseWrapper] = []
+        self._idle: list[BaseDatabaseWrapper] = []  # connections that no transaction uses now
 
     def check(self, use: ComponentUse) -> Iterable[str]:
-        """See `Component.check`."""
+        """Check the alias, find the name of its driver, and then check as any `Orm` does."""
         if self._alias not in connections:
             yield f"settings.DATABASES has no {self._alias!r}"
             return
@@ -56,13 +56,13 @@ class Database(Orm):
         return await AtomicLoan(self._idle.pop(), self._idle.append).opened()
 
     async def _lend_beside_memory(self) -> Loan:
-        if (host := HOST.get()) is None:
+        if (host := SYNC_TEST_THREAD.get()) is None:
             return await self._lend(None)
         loan = await host.run(partial(SavepointLoan, self._alias, host))
         return await loan.opened()
 
     async def close(self) -> None:
-        """See `Component.close`."""
+        """Close the idle connections."""
         while self._idle:
             await in_thread(self._idle.pop().close)
 

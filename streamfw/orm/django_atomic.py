@@ -2,7 +2,7 @@
 
 Django has one connection per thread, but the transaction of a message passes through several threads. So the
 transaction has a connection of its own, which replaces a thread's connection while that thread runs a part of the
-transaction.
+transaction. The store owns the transaction, and borrows that connection from Django as a `Loan`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from functools import partial
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.brokerkit.private.asgiref import move_locals_here
+from streamfw.brokerkit.private.asgiref import restore_locals
 from streamfw.brokerkit.private.pools import wrap_check
 from streamfw.brokerkit.store.host import in_handler_thread
-from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait, with_orm_watch
+from streamfw.brokerkit.store.orm_waits import report_wait, send_as_round_trip, with_orm_watch
 from streamfw.contracts.store.sql import Loan, Undo
-from streamfw.contracts.store.watch import StatementWatch, ended_within
-from streamfw.orm.base import is_lost
-from streamfw.outcome.asking import as_success, reason_to_undo
+from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
+from streamfw.orm.base import is_connection_closed
+from streamfw.outcome.asking import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import context_after_commit
 
@@ -32,20 +32,21 @@ class AtomicLoan(Loan):
 
     def __init__(self, connection: BaseDatabaseWrapper, give_back: Callable[[BaseDatabaseWrapper], None]) -> None:
         self._connection = connection
-        self._give_back = give_back
+        self._release_connection = give_back
         self._atomic = transaction.atomic(using=connection.alias)
         self.watch = StatementWatch()
-        self._earlier_hooks: list[int] = []  # their number before each call
+        self._hook_counts: list[int] = []  # the number of `on_commit` hooks before each call of a handler
 
     @contextmanager
-    def _in_this_thread(self) -> Generator[None, None, None]:
+    def _as_thread_connection(self) -> Generator[None, None, None]:
+        """Make the loan's connection the one that Django uses in this thread, until the block ends."""
         alias = self._connection.alias
-        own = connections[alias]
+        thread_connection = connections[alias]
         connections[alias] = self._connection
         try:
             yield
         finally:
-            connections[alias] = own
+            connections[alias] = thread_connection
 
     async def opened(self) -> Loan:
         """Begin the transaction, and return this loan."""
@@ -57,64 +58,72 @@ class AtomicLoan(Loan):
         return self
 
     def _open(self) -> None:
+        """Report which wait for the server comes next, and enter the ``atomic()`` block."""
         pool = getattr(self._connection, "pool", None)
         if self._connection.connection is not None:
             report_wait("round trip", self._connection.connection)  # on MySQL, it turns autocommit off
         elif pool is None:
             report_wait("connecting")
         elif self._connection.vendor == "postgresql":
-            wrap_check(pool, as_round_trip)  # that of CONN_HEALTH_CHECKS
-        with self._in_this_thread():
+            wrap_check(pool, send_as_round_trip)  # the pool's ping, with CONN_HEALTH_CHECKS
+        with self._as_thread_connection():
             self._atomic.__enter__()
         self.driver = self._connection.connection
 
     def handle(self) -> object:
-        """See `Loan.handle`."""
+        """Return Django's connection. See `Loan.handle`."""
         return self._connection
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-        """See `Loan.call`."""
-        self._earlier_hooks.append(len(self._connection.run_on_commit))
+        """Call a handler inside the block, and return its result. See `Loan.call`.
+
+        Raises `BrokerRefused` if the handler succeeds although Django has marked the block for a rollback.
+        """
+        self._hook_counts.append(len(self._connection.run_on_commit))
         with (
-            self._in_this_thread(),
-            self._connection.execute_wrapper(self._watched),
+            self._as_thread_connection(),
+            self._connection.execute_wrapper(self._execute_watched),
             hooks_keep_context(self._connection),
         ):
             try:
                 result = handler(*args, **kwargs)
             except MAY_SUCCEED as raised:
-                result = as_success(raised)
+                result = reraise_unless_success(raised)
         if self._connection.needs_rollback and reason_to_undo(result) is None:
-            raise ended_within("transaction.atomic()")
+            raise ended_in_handler_error("transaction.atomic()")
         return result
 
-    def _watched(self, execute: Callable[..., object], sql: object, *rest: object) -> object:
+    def _execute_watched(self, execute: Callable[..., object], sql: object, *args: object) -> object:
+        """Execute a handler's statement without its own begin or commit, and report it to `watch`."""
         if isinstance(sql, str):
             sql = self.watch.cleaned(sql, scripts=self._connection.vendor == "postgresql")
         with self.watch.statement(sql if isinstance(sql, str) else ""):
-            return execute(sql, *rest)
+            return execute(sql, *args)
 
     async def join(self, for_step: bool = False) -> None:
         """See `Loan.join`. Django begins its savepoints at once."""
         if self._connection.needs_rollback:
-            raise ended_within("transaction.atomic()")
+            raise ended_in_handler_error("transaction.atomic()")
 
     async def forget_call(self) -> None:
-        """See `Loan.forget_call`."""
+        """Clear Django's rollback flag, and drop the hooks that the last call has registered.
+
+        See `Loan.forget_call`.
+        """
         self._connection.needs_rollback = False
-        del self._connection.run_on_commit[self._earlier_hooks.pop() :]
+        del self._connection.run_on_commit[self._hook_counts.pop() :]
 
     async def savepoint(self, name: str) -> Undo:
-        """See `Loan.savepoint`."""
-        await in_handler_thread(partial(self._send, f"savepoint {name}"))
-        return partial(in_handler_thread, partial(self._send, f"rollback to savepoint {name}"))
+        """Take a savepoint that Django does not see, and return a function that rolls back to it."""
+        await in_handler_thread(partial(self._execute_on_driver, f"savepoint {name}"))
+        return partial(in_handler_thread, partial(self._execute_on_driver, f"rollback to savepoint {name}"))
 
-    def _send(self, sql: str) -> None:
+    def _execute_on_driver(self, sql: str) -> None:
         with closing(self._connection.connection.cursor()) as cursor:
             cursor.execute(sql)
 
     def own_error(self, error: Exception) -> Exception:
-        """See `Loan.own_error`."""
+        """Return the exception that Django makes of a driver's `error`. See `Loan.own_error`."""
         try:
             with self._connection.wrap_database_errors:
                 raise error
@@ -122,36 +131,49 @@ class AtomicLoan(Loan):
             return raised
 
     async def end(self, commit: bool) -> None:
-        """See `Loan.end`."""
+        """Leave the block, which runs the hooks after a commit, and then release the connection. See `Loan.end`."""
         try:
             await in_handler_thread(partial(self._end, commit))
         finally:
-            self._give_back(self._connection)
+            self._release_connection(self._connection)
 
     def _end(self, commit: bool) -> None:
+        """Leave the ``atomic()`` block.
+
+        Close the connection if it is pooled or lost, or if the block was never entered.
+        """
         connection = self._connection
-        opened = connection.in_atomic_block
+        was_opened = connection.in_atomic_block
         # Every hook is made robust: a hook that fails must not skip the others, which may belong to other messages.
         # The lambda is needed because Django logs the name of a failed hook, and a `partial` has no name.
         connection.run_on_commit = [
-            (ids, lambda hook=hook: self._call_hook(hook), True) for ids, hook, _ in connection.run_on_commit
+            (savepoint_ids, lambda hook=hook: self._call_hook(hook), True)
+            for savepoint_ids, hook, _ in connection.run_on_commit
         ]
         try:
-            if opened:
+            if was_opened:
                 report_wait("round trip", connection.connection)  # the store has ended the transaction
-                with self._in_this_thread():
+                with self._as_thread_connection():
                     self._atomic.__exit__(None if commit else Exception, None, None)
         finally:
-            if not opened or getattr(connection, "pool", None) or self.lost or is_lost(connection.connection):
+            if (
+                not was_opened
+                or getattr(connection, "pool", None)
+                or self.lost
+                or is_connection_closed(connection.connection)
+            ):
                 connection.close()
             if self._is_stale and hasattr(getattr(connection, "pool", None), "drain"):  # from psycopg-pool 3.3 on
                 connection.pool.drain()
 
     def _call_hook(self, hook: Callable[[], object]) -> None:
-        """Only the statements of a hook are waits for the server. It runs with the context variables of its handler."""
+        """Call an ``on_commit`` hook, with the context variables of its handler.
+
+        Only the hook's statements are reported as waits for the server, and not its other work.
+        """
         report = with_orm_watch(report_wait)
 
-        def watched(execute: Callable[..., object], *statement: object) -> object:
+        def execute_and_report(execute: Callable[..., object], *statement: object) -> object:
             report("hook", self._connection.connection)
             try:
                 return execute(*statement)
@@ -159,7 +181,7 @@ class AtomicLoan(Loan):
                 report(None)
 
         report(None)
-        with self._connection.execute_wrapper(watched):
+        with self._connection.execute_wrapper(execute_and_report):
             hook()
 
 
@@ -174,7 +196,7 @@ def hooks_keep_context(connection: BaseDatabaseWrapper) -> Generator[None, None,
     register = connection.on_commit
 
     def on_commit(func: Callable[[], object], robust: bool = False) -> None:
-        register(_in_this_context(func) if callable(func) else func, robust)
+        register(_bind_to_current_context(func) if callable(func) else func, robust)
 
     vars(connection)["on_commit"] = on_commit
     try:
@@ -183,7 +205,7 @@ def hooks_keep_context(connection: BaseDatabaseWrapper) -> Generator[None, None,
         vars(connection).pop("on_commit", None)
 
 
-def _in_this_context(hook: Callable[[], object]) -> Callable[[], None]:
+def _bind_to_current_context(hook: Callable[[], object]) -> Callable[[], None]:
     context = context_after_commit()
 
     def run_hook() -> None:
@@ -194,7 +216,8 @@ def _in_this_context(hook: Callable[[], object]) -> Callable[[], None]:
 
 
 def _run_hook(hook: Callable[[], object], context: Context) -> None:
-    move_locals_here(context)
+    """Call `hook`, and wrap in a `RuntimeError` any unusual `BaseException`, such as a cancellation."""
+    restore_locals(context)
     try:
         hook()
     except BaseException as error:

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.brokerkit.store.host import Host
+from streamfw.brokerkit.store.host import SyncTestThread
 
 from .django_atomic import AtomicLoan, hooks_keep_context
 
@@ -21,62 +21,70 @@ log = logging.getLogger("streamfw")
 Hook: TypeAlias = tuple[set[str], Callable[[], object], bool]  # its savepoints, itself, and whether it is robust
 
 
-class _OfHandler(transaction.Atomic):  # type: ignore[misc]  # Django has no types
-    """The block of a `SavepointLoan`."""
+class _HandlerAtomic(transaction.Atomic):  # type: ignore[misc]  # Django has no types
+    """The ``atomic()`` block of a `SavepointLoan`. Its class distinguishes it from the blocks of the test."""
 
 
 class SavepointLoan(AtomicLoan):
-    """Make it in the test's thread."""
+    """A handler's transaction as a savepoint on the test's connection. Create it in the test's thread."""
 
-    def __init__(self, alias: str, host: Host) -> None:
+    def __init__(self, alias: str, host: SyncTestThread) -> None:
         super().__init__(connections[alias], lambda connection: None)
-        self._atomic = _OfHandler(alias, savepoint=True, durable=False)
+        self._atomic = _HandlerAtomic(alias, savepoint=True, durable=False)
         self._host = host
-        self._hooks_of_test = len(self._connection.run_on_commit)
+        self._test_hook_count = len(self._connection.run_on_commit)
 
     def _end(self, commit: bool) -> None:
+        """Release the savepoint and call the handler's hooks, or roll back to it."""
         if self._atomic not in self._connection.atomic_blocks:  # it could not be opened
             return
-        hooks = _take_hooks(self._connection, self._hooks_of_test)
+        hooks = _take_hooks(self._connection, self._test_hook_count)
         self._atomic.__exit__(None if commit else Exception, None, None)
         for _, hook, robust in hooks if commit else ():
             try:
-                _call(hook, robust)
+                _call_test_hook(hook, robust)
             except Exception as error:  # the message stays acknowledged, as in production
                 self._host.report(error, "in an on_commit hook of a transactional handler")
 
 
 @contextmanager
-def hooks_afterwards() -> Generator[None, None, None]:
-    """Call the ``on_commit`` hooks that are registered in the block at its end, where the test's transaction would keep
-    them. Also after an error, because without that transaction they would have been called already."""
+def run_hooks_at_exit() -> Generator[None, None, None]:
+    """Call the ``on_commit`` hooks that are registered in the block when it ends.
+
+    The test's transaction would otherwise keep them. They also run after an error, because without that transaction
+    they would have been called already.
+    """
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             blocks = list(connection.atomic_blocks)
-            if blocks and not any(isinstance(block, _OfHandler) for block in blocks):
+            if blocks and not any(isinstance(block, _HandlerAtomic) for block in blocks):
                 stack.enter_context(hooks_keep_context(connection))
                 stack.callback(_call_hooks, connection, blocks, len(connection.run_on_commit))
         yield
 
 
-def _call_hooks(connection: BaseDatabaseWrapper, blocks: list[transaction.Atomic], first: int) -> None:
+def _call_hooks(connection: BaseDatabaseWrapper, blocks: list[transaction.Atomic], first_index: int) -> None:
+    """Call the hooks from `first_index` on, in order, if the same atomic `blocks` are still open."""
     if connection.atomic_blocks != blocks:  # a transaction that spans several calls has begun or ended
         return
     with ExitStack() as stack:  # it goes on after an error
-        for _, hook, robust in reversed(_take_hooks(connection, first)):
-            stack.callback(_call, hook, robust)
+        for _, hook, robust in reversed(_take_hooks(connection, first_index)):
+            stack.callback(_call_test_hook, hook, robust)
 
 
-def _take_hooks(connection: BaseDatabaseWrapper, first: int) -> list[Hook]:
-    """Remove the hooks, so that a ``captureOnCommitCallbacks`` of the test does not call them again."""
-    hooks: list[Hook] = connection.run_on_commit[first:]
-    del connection.run_on_commit[first:]
+def _take_hooks(connection: BaseDatabaseWrapper, first_index: int) -> list[Hook]:
+    """Remove and return the hooks from `first_index` on.
+
+    A ``captureOnCommitCallbacks`` of the test would otherwise call them again.
+    """
+    hooks: list[Hook] = connection.run_on_commit[first_index:]
+    del connection.run_on_commit[first_index:]
     return hooks
 
 
-def _call(hook: Callable[[], object], robust: bool) -> None:
+def _call_test_hook(hook: Callable[[], object], robust: bool) -> None:
     try:
-        with hooks_afterwards():  # a hook may register others
+        with run_hooks_at_exit():  # a hook may register others
             hook()
     except Exception:
         if not robust:

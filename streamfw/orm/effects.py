@@ -1,4 +1,8 @@
-"""Tells from the text of a statement what a rollback would take away."""
+"""Classifies a SQL statement by its text: whether it reads, locks or writes, and which tables it uses.
+
+Joined sessions and the warnings of `escapes` need to know what a rollback would undo. This is a heuristic of regular
+expressions, not a parser.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,10 @@ from typing import Final, NamedTuple
 
 
 class Effect(IntEnum):
-    """What a statement leaves in its transaction. `STATE` is a setting or a cursor. An `UNKNOWN` one may write."""
+    """What a statement leaves in its transaction, from the weakest to the strongest.
+
+    `STATE` is a setting or a cursor. An `UNKNOWN` statement may write.
+    """
 
     READ = 0
     STATE = 1
@@ -18,10 +25,11 @@ class Effect(IntEnum):
     WRITE = 4
 
 
-class Statement(NamedTuple):
-    """The first word and the effect of a statement. `calls`: the words that may name functions, which could write.
+class ParsedStatement(NamedTuple):
+    """The first word and the effect of a statement.
 
-    `tables`: those whose existing rows it may read or change. A plain insert has none.
+    - `calls`: the words that may name functions, which could write.
+    - `tables`: the tables whose existing rows it may read or change. A plain insert has none.
     """
 
     verb: str
@@ -31,39 +39,42 @@ class Statement(NamedTuple):
 
 
 NAMED_LOCKS: Final = "named locks"
-"""Stands among the tables for advisory locks."""
+"""The pseudo table that stands for advisory locks in `ParsedStatement.tables`."""
 _FROM_LIST: Final = re.compile(r"\bfrom\b.*?(?=\b(?:where|order|group|select|returning)\b|\Z)", re.DOTALL)
-_COMMENT_OR_TEXT: Final = re.compile(r"--[^\n]*|/\*.*?(?:\*/|\Z)|'[^']*'", re.DOTALL)
+_COMMENT_OR_STRING: Final = re.compile(r"--[^\n]*|/\*.*?(?:\*/|\Z)|'[^']*'", re.DOTALL)
 _WORD: Final = re.compile(r"\w+|\Z")
-_CALL: Final = re.compile(r"""\b(\w++)["`]?\s*\(""")
-_LOCKS: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bin\s+share\s+mode\b")
+_FUNCTION_CALL: Final = re.compile(r"""\b(\w++)["`]?\s*\(""")
+_ROW_LOCK: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bin\s+share\s+mode\b")
 _NAMED_LOCK: Final = re.compile(r"advisory_(?:xact_)?lock|\bget_lock\b")
 _TABLE: Final = re.compile(r"""\b(?:from|join|update|into|table)\s+(?:only\s+)?(?:["`]?\w+["`]?\.)?["`]?(\w+)""")
 _INNER_WRITE: Final = re.compile(r"\b(?:into\s+[^@\s]|delete\s+from\b|update\s)")
-_WRITES: Final = frozenset({"insert", "update", "delete", "merge", "replace", "call", "truncate"})
-_QUERIES: Final = frozenset({"select", "with", "values", "table", "show", "explain", "describe", "pragma"})
-_OTHERS: Final = {"set": Effect.STATE, "reset": Effect.STATE, "lock": Effect.LOCK, "": Effect.READ}
-_LONGEST_CACHED: Final = 10_000  # characters
+_WRITE_VERBS: Final = frozenset({"insert", "update", "delete", "merge", "replace", "call", "truncate"})
+_QUERY_VERBS: Final = frozenset({"select", "with", "values", "table", "show", "explain", "describe", "pragma"})
+_EFFECTS_OF_OTHER_VERBS: Final = {"set": Effect.STATE, "reset": Effect.STATE, "lock": Effect.LOCK, "": Effect.READ}
+_MAX_CACHED_LENGTH: Final = 10_000  # characters
 
 
-def parsed(sql: str) -> Statement:
-    """Examine a statement. For a script, the strongest effect counts."""
-    return _parse(sql) if len(sql) > _LONGEST_CACHED else _parse_cached(sql)
+def parse_statement(sql: str) -> ParsedStatement:
+    """Return the verb, effect, function calls and tables of a statement. For a script, the strongest effect counts."""
+    return _parse(sql) if len(sql) > _MAX_CACHED_LENGTH else _parse_cached(sql)
 
 
-def _parse(sql: str) -> Statement:
+def _parse(sql: str) -> ParsedStatement:
     sql = sql.lower()
     if sql.startswith("insert") and "update" not in sql:
-        return Statement("insert", Effect.WRITE)  # it may be huge
-    code = _COMMENT_OR_TEXT.sub(" ", sql)
+        return ParsedStatement("insert", Effect.WRITE)  # it may be huge
+    code = _COMMENT_OR_STRING.sub(" ", sql)
     verb = _first_word(code)
-    with_joins = _FROM_LIST.sub(lambda found: found[0].replace(",", " join "), _LOCKS.sub(" ", code))
-    tables = set(_TABLE.findall(with_joins)) - {"set"}
+    # `from a, b` becomes `from a join b`, so that `_TABLE` finds both.
+    with_joins = _FROM_LIST.sub(lambda match: match[0].replace(",", " join "), _ROW_LOCK.sub(" ", code))
+    tables = set(_TABLE.findall(with_joins)) - {"set"}  # `do update set` names no table
     if verb == "insert" and not re.search(r"\bupdate\b", code):
         tables.clear()
     if _NAMED_LOCK.search(code):
         tables.add(NAMED_LOCKS)
-    return Statement(verb, max(map(_effect_of, code.split(";"))), frozenset(_CALL.findall(code)), frozenset(tables))
+    return ParsedStatement(
+        verb, max(map(_effect_of, code.split(";"))), frozenset(_FUNCTION_CALL.findall(code)), frozenset(tables)
+    )
 
 
 _parse_cached: Final = lru_cache(1000)(_parse)
@@ -74,14 +85,15 @@ def _first_word(code: str) -> str:
 
 
 def _effect_of(code: str) -> Effect:
+    """Return the effect of a single statement, given in lower case and without comments and strings."""
     verb = _first_word(code)
-    if verb in _WRITES:
+    if verb in _WRITE_VERBS:
         return Effect.WRITE
-    if verb not in _QUERIES:
-        return _OTHERS.get(verb, Effect.UNKNOWN)
-    rest, locks = _LOCKS.subn(" ", code)
-    if _INNER_WRITE.search(rest):
+    if verb not in _QUERY_VERBS:
+        return _EFFECTS_OF_OTHER_VERBS.get(verb, Effect.UNKNOWN)
+    without_locks, lock_count = _ROW_LOCK.subn(" ", code)
+    if _INNER_WRITE.search(without_locks):
         return Effect.WRITE
-    if locks or _NAMED_LOCK.search(rest):
+    if lock_count or _NAMED_LOCK.search(without_locks):
         return Effect.LOCK
-    return Effect.STATE if "set_config" in rest else Effect.READ
+    return Effect.STATE if "set_config" in without_locks else Effect.READ

@@ -1,7 +1,9 @@
 """Warns of *escapes*: effects that stay although the transaction around them is rolled back.
 
-That transaction is a handler's, or one that the caller has opened with an ORM. Each place of the user's program gets
-one warning. Nothing else changes, because the program may mean it, which it says with `outside_transaction`.
+That transaction is a handler's, or one that the caller has opened with an ORM. Each line of the user's program gets one
+warning. Nothing else changes, because the program may mean it. It can silence the warning with `outside_transaction`.
+Publishers report their effects here, and `django_escapes` and `sqlalchemy_escapes` report the writes and transactions
+of the ORMs.
 """
 
 from __future__ import annotations
@@ -17,31 +19,34 @@ from contextvars import ContextVar
 from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION
-from streamfw.util.user_code import WAITING_CALLER, user_place
+from streamfw.util.user_code import WAITING_CALLER, user_code_location
 
-from .current import OfHandler, is_part_of
-from .effects import Effect, parsed
+from .current import HandlerTransaction, is_part_of
+from .effects import Effect, parse_statement
 
 T = TypeVar("T")
 logger = logging.getLogger("streamfw")
-UNJOINED: Final = (
+JOIN_REMEDY: Final = (
     "pass Sessions(maker, join=True), and use only that maker's engine. Its database must be the app's broker or store"
 )
-_ON_PURPOSE: Final = "If you mean it, use `with streamfw.outside_transaction():`"
+_HINT_IF_INTENDED: Final = "If you mean it, use `with streamfw.outside_transaction():`"
 _FIRST_WORDS: Final = re.compile(r"""(?:\s*[\w."`]{1,99}){1,3}""")  # they name the table, and have no values
 _MAY_WRITE: Final = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:insert|update|delete|merge|replace|truncate|(?P<query>with))\b", re.I | re.DOTALL
 )
-_LONGEST: Final = 10_000  # characters of a statement that are examined
-_MOST_LISTED: Final = 16  # a program may keep the objects of transactions that have ended
+_MAX_EXAMINED_LENGTH: Final = 10_000  # characters of a statement that are examined
+_MAX_TRACKED_TRANSACTIONS: Final = 16  # a program may keep the objects of transactions that have ended
 
-_warned: Final[set[str]] = set()  # the lines of a program are its bound
-_OPEN: Final[ContextVar[tuple[OpenTransaction[Any], ...]]] = ContextVar("streamfw_open_transactions", default=())
+# The places that have had a warning. The size of the user's program limits their number.
+_warned: Final[set[str]] = set()
+_OPEN_TRANSACTIONS: Final[ContextVar[tuple[OpenTransaction[Any], ...]]] = ContextVar(
+    "streamfw_open_transactions", default=()
+)
 # A handler must leave no context variable set, so its transactions are listed under its worker.
-_OF_WORKERS: Final[WeakKeyDictionary[asyncio.Task[object], tuple[OpenTransaction[Any], ...]]] = WeakKeyDictionary()
+_OPEN_BY_WORKER: Final[WeakKeyDictionary[asyncio.Task[object], tuple[OpenTransaction[Any], ...]]] = WeakKeyDictionary()
 
 
 class Warnings:
@@ -51,9 +56,12 @@ class Warnings:
 
 
 class OpenTransaction(ref[T]):
-    """A weak reference to the transaction of an ORM. Every session makes one, so only a publish examines it.
+    """A weak reference to the transaction of an ORM.
 
-    `using`: what a publish should pass.
+    Every session creates one, so that must be cheap: only a publish examines it.
+
+    - `using`: the value that the warning recommends for ``using=``.
+    - `task`: the task that has called `register`, if any.
     """
 
     using: ClassVar[str]
@@ -63,48 +71,53 @@ class OpenTransaction(ref[T]):
         """Return whether a rollback is still possible, and would undo something."""
         raise NotImplementedError
 
-    def enter(self) -> None:
-        """Note that the calling code runs in it."""
+    def register(self) -> None:
+        """Record that the calling code runs in this transaction. Does nothing inside a transactional handler."""
         if CURRENT_UNIT.get(None) is not None:
             return
         task = asyncio.current_task() if asyncio._get_running_loop() else None
-        worker = None
+        worker_task = None
         if task is not None:
             self.task = ref(task)
-            if (slot := SLOT.get(None)) is not None and slot.task is task:
-                worker = task
-        listed = _OPEN.get() if worker is None else _OF_WORKERS.get(worker, ())
-        alive = filter(operator.call, listed[-_MOST_LISTED:])
-        around = (*filter(self.__ne__, alive), self)
-        if worker is None:
-            _OPEN.set(around)
+            if (worker_state := CURRENT_WORKER.get(None)) is not None and worker_state.task is task:
+                worker_task = task
+        registered = _OPEN_TRANSACTIONS.get() if worker_task is None else _OPEN_BY_WORKER.get(worker_task, ())
+        # Calling a weak reference returns None once its transaction is freed.
+        alive = filter(operator.call, registered[-_MAX_TRACKED_TRANSACTIONS:])
+        updated = (*filter(self.__ne__, alive), self)  # this entry comes last, and only once
+        if worker_task is None:
+            _OPEN_TRANSACTIONS.set(updated)
         else:
-            _OF_WORKERS[worker] = around
+            _OPEN_BY_WORKER[worker_task] = updated
 
 
 def is_write(sql: str) -> bool:
     """Return whether the start of a statement shows that it writes. A function or procedure may only read."""
-    found = _MAY_WRITE.match(sql, 0, _LONGEST)
-    if found is None:
+    match = _MAY_WRITE.match(sql, 0, _MAX_EXAMINED_LENGTH)
+    if match is None:
         return False
-    if found["query"]:
-        return len(sql) <= _LONGEST and parsed(sql).effect is Effect.WRITE
+    if match["query"]:
+        return len(sql) <= _MAX_EXAMINED_LENGTH and parse_statement(sql).effect is Effect.WRITE
     return True
 
 
-def _written_transaction() -> OpenTransaction[Any] | None:
+def _find_written_transaction() -> OpenTransaction[Any] | None:
     """Return an open transaction around the caller, if one has written."""
-    slot = SLOT.get(None)
-    listed = _OPEN.get() if slot is None else _OPEN.get() + _OF_WORKERS.get(slot.task, ())
-    for entry in listed:
+    worker_state = CURRENT_WORKER.get(None)
+    registered = (
+        _OPEN_TRANSACTIONS.get()
+        if worker_state is None
+        else _OPEN_TRANSACTIONS.get() + _OPEN_BY_WORKER.get(worker_state.task, ())
+    )
+    for entry in registered:
         if (transaction := entry()) is not None and entry.has_open_writes(transaction):
             return entry
     return None
 
 
 @contextmanager
-def blocking_caller() -> Generator[None, None, None]:
-    """Let a call that this thread hands to an event loop see the thread's stack."""
+def expose_caller_stack() -> Generator[None, None, None]:
+    """Let a call that this thread hands to an event loop see the thread's stack, so that warnings name its line."""
     frame = inspect.currentframe()
     token = WAITING_CALLER.set(frame and frame.f_back and frame.f_back.f_back)
     del frame
@@ -115,36 +128,39 @@ def blocking_caller() -> Generator[None, None, None]:
 
 
 def may_escape() -> bool:
-    """Return False if the caller is surely in no transaction. It is quick, because every publish asks."""
+    """Return False if the caller is surely in no transaction. It is quick, because every publish calls it."""
     if not Warnings.are_on:
         return False
-    return CURRENT_UNIT.get(None) is not None or _OPEN.get() != () or SLOT.get(None) is not None
+    return CURRENT_UNIT.get(None) is not None or _OPEN_TRANSACTIONS.get() != () or CURRENT_WORKER.get(None) is not None
 
 
-def note_effect(what: str, remedy: str = "pass using=current_transaction()") -> None:
-    """Note an effect without ``using=`` that no transaction takes. `remedy` is for a transactional handler."""
+def check_effect(action: str, remedy: str = "pass using=current_transaction()") -> None:
+    """Warn if an effect without ``using=``, such as a publish, happens inside a transaction that does not include it.
+
+    `action` names the effect in the warning. `remedy` is the advice for a transactional handler.
+    """
     if CURRENT_UNIT.get(None) is not None:
-        warn_in_handler(what, remedy)
+        warn_in_handler(action, remedy)
         return
-    written = _written_transaction()
-    if written is None or LEFT_TRANSACTION.get(None) is not None or not Warnings.are_on:
+    open_transaction = _find_written_transaction()
+    if open_transaction is None or LEFT_TRANSACTION.get(None) is not None or not Warnings.are_on:
         return
-    place = user_place(written.task() if written.task else None) or "the program"
+    place = user_code_location(open_transaction.task() if open_transaction.task else None) or "the program"
     text = (
-        f"{what} is not part of the open database transaction, so it takes effect at once, and stays after a rollback"
+        f"{action} is not part of the open database transaction, so it takes effect at once, and stays after a rollback"
     )
-    _warn_of_escape(place, text, f"pass using={written.using}, or make the call after the commit")
+    _warn_of_escape(place, text, f"pass using={open_transaction.using}, or make the call after the commit")
 
 
-def note_using(what: str, using: object) -> None:
-    """Note an effect in the transaction of ``using=``, which may be another than the handler's."""
+def check_using(action: str, using: object) -> None:
+    """Warn if a transactional handler passes, as ``using=``, a connection that is not part of its transaction."""
     unit = CURRENT_UNIT.get(None)
-    if unit is None or isinstance(using, OfHandler) or is_part_of(unit, using):
+    if unit is None or isinstance(using, HandlerTransaction) or is_part_of(unit, using):
         return
     if hasattr(using, "vendor"):
-        warn_in_handler(f"{what} on Django's connection", django_remedy(unit, using))
+        warn_in_handler(f"{action} on Django's connection", django_remedy(unit, using))
     else:
-        warn_in_handler(f"{what} on another connection", f"leave out using=, or {UNJOINED}")
+        warn_in_handler(f"{action} on another connection", f"leave out using=, or {JOIN_REMEDY}")
 
 
 def django_remedy(unit: UnitOfWork, connection: object) -> str:
@@ -157,21 +173,23 @@ def django_remedy(unit: UnitOfWork, connection: object) -> str:
     return f"its atomic() covers only the alias {alias!r}, so use that one, or do it in transaction.on_commit()"
 
 
-def warn_in_handler(what: str, remedy: str, sql: str = "") -> None:
+def warn_in_handler(action: str, remedy: str, sql: str = "") -> None:
     """Warn of an effect outside the transaction of the calling handler, if there is one."""
     unit = CURRENT_UNIT.get(None)
     if unit is None or unit._subscriber is None or not Warnings.are_on:
         return
-    slot = SLOT.get(None)
-    place = user_place(None if slot is None else slot.task) or unit._subscriber
-    words = _FIRST_WORDS.match(sql)
-    shown = "" if words is None else f" ({words[0].strip()!r})"
-    text = f"a handler makes {what} outside of its transaction{shown}, so that can stay although the handler fails"
+    worker_state = CURRENT_WORKER.get(None)
+    place = user_code_location(None if worker_state is None else worker_state.task) or unit._subscriber
+    first_words = _FIRST_WORDS.match(sql)
+    sql_excerpt = "" if first_words is None else f" ({first_words[0].strip()!r})"
+    text = (
+        f"a handler makes {action} outside of its transaction{sql_excerpt}, so that can stay although the handler fails"
+    )
     _warn_of_escape(place, text, remedy)
 
 
 def _warn_of_escape(place: str, text: str, remedy: str) -> None:
-    warn_once(place, f"{text}: {remedy}. {_ON_PURPOSE}")
+    warn_once(place, f"{text}: {remedy}. {_HINT_IF_INTENDED}")
 
 
 def warn_once(place: str, text: str) -> None:

@@ -1,7 +1,10 @@
-"""Reports the transactions and writes of all engines to `escapes`, by SQLAlchemy's public events.
+"""Detects the writes and transactions of all SQLAlchemy engines, for the warnings of `escapes`.
 
-It avoids the events of connections. A single listener for those slows every statement of the process, because
-SQLAlchemy then looks for the listeners of all the others too.
+An *escape* is an effect that stays although the transaction around it is rolled back. This module also refuses a write
+that would wait for the SQLite lock of its own handler.
+
+It uses SQLAlchemy's public events, but avoids those of connections. A single listener for those slows every statement
+of the process, because SQLAlchemy then looks for the listeners of all the others too.
 """
 
 from __future__ import annotations
@@ -19,24 +22,24 @@ from sqlalchemy.orm import Session, SessionTransaction
 from streamfw.brokerkit.private.sqlalchemy import LentConnection, commits_each_statement
 from streamfw.brokerkit.private.sqlalchemy_events import (
     ESCAPES,
-    at_first_new_object,
     has_listeners,
     has_unflushed,
+    on_first_new_object,
     wait_for_dispatch,
 )
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION, surrounding_unit
 
-from .effects import Effect, parsed
-from .escapes import UNJOINED, OpenTransaction, Warnings, is_write, warn_in_handler
+from .effects import Effect, parse_statement
+from .escapes import JOIN_REMEDY, OpenTransaction, Warnings, is_write, warn_in_handler
 
 logger = logging.getLogger("streamfw")
-_ONE_WRITER: Final = (
+_SQLITE_IS_LOCKED: Final = (
     "SQLite has one write lock, and the handler's transaction holds it, so nothing can commit apart meanwhile: write "
     "afterwards, with after_commit(step, otherwise=step)"
 )
-_EXECUTING: Final = ("do_execute", "do_executemany", "do_execute_no_params")
+_EXECUTE_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 
 
 def watch_engines() -> None:
@@ -46,10 +49,10 @@ def watch_engines() -> None:
     raise "deque mutated during iteration" into the program.
     """
     if ESCAPES.warn():
-        for name in _EXECUTING:
+        for name in _EXECUTE_EVENTS:
             _listen_if_unused(Dialect, name, _before_statement)
-        _listen_if_unused(Session, "after_transaction_create", _session_begins)
-        _listen_if_unused(Session, "transient_to_pending", _session_adds, raw=True)
+        _listen_if_unused(Session, "after_transaction_create", _on_session_begin)
+        _listen_if_unused(Session, "transient_to_pending", _on_first_new_object, raw=True)
 
 
 def _listen_if_unused(
@@ -64,14 +67,14 @@ def _listen_if_unused(
 
 def refuse_locked_writes() -> None:
     """From now on, refuse a write in `outside_transaction` that would wait for its own handler."""
-    for name in _EXECUTING:
+    for name in _EXECUTE_EVENTS:
         if not event.contains(Dialect, name, _before_statement):
             wait_for_dispatch()
             event.listen(Dialect, name, _before_statement)
 
 
-class _OfSession(OpenTransaction[SessionTransaction]):
-    """It knows only unflushed changes. `_OfConnection` knows the statements."""
+class _SessionChanges(OpenTransaction[SessionTransaction]):
+    """A session's transaction, judged only by its unflushed changes. `_ConnectionWrites` covers the statements."""
 
     using = "session"
 
@@ -79,8 +82,11 @@ class _OfSession(OpenTransaction[SessionTransaction]):
         return transaction.is_active and has_unflushed(transaction.session)
 
 
-class _OfNewSession(_OfSession):
-    """It was entered without changes. A task that inherits it may have been started before the first one."""
+class _NewSessionChanges(_SessionChanges):
+    """A session's transaction that was registered before it had changes.
+
+    It does not count in a task that has inherited it, because that task may have been started before the first change.
+    """
 
     def has_open_writes(self, transaction: SessionTransaction) -> bool:
         task = asyncio.current_task() if asyncio._get_running_loop() else None
@@ -88,27 +94,33 @@ class _OfNewSession(_OfSession):
         return not is_inherited and super().has_open_writes(transaction)
 
 
-class _OfConnection(OpenTransaction[RootTransaction]):
+class _ConnectionWrites(OpenTransaction[RootTransaction]):
+    """A connection's transaction that has executed a write."""
+
     using = "session or using=connection, whichever has written"
 
     def has_open_writes(self, transaction: RootTransaction) -> bool:
         return transaction.is_active and not commits_each_statement(transaction.connection)
 
 
-def _session_begins(_: Session, transaction: SessionTransaction) -> None:
+def _on_session_begin(_: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _OfNewSession(transaction).enter()
+        _NewSessionChanges(transaction).register()
 
 
-@at_first_new_object
-def _session_adds(session: Session) -> None:
-    """The session may have begun in a copy of the context, as in a dependency of FastAPI."""
+@on_first_new_object
+def _on_first_new_object(session: Session) -> None:
+    """Register the session's transaction again, because it may have begun in a copy of the context.
+
+    That happens in a dependency of FastAPI.
+    """
     if (transaction := session.get_transaction()) is not None:
-        _OfSession(transaction).enter()
+        _SessionChanges(transaction).register()
 
 
-def _before_statement(cursor: object, sql: object, *rest: object) -> None:
-    context = rest[-1]
+def _before_statement(cursor: object, sql: object, *args: object) -> None:
+    """Warn of a write outside of the handler's transaction. Outside of handlers, register the write's transaction."""
+    context = args[-1]
     if not isinstance(sql, str) or not isinstance(context, DefaultExecutionContext):  # psycopg also takes bytes
         return
     connection = context.root_connection
@@ -117,21 +129,25 @@ def _before_statement(cursor: object, sql: object, *rest: object) -> None:
     if not Warnings.are_on or not is_write(sql) or isinstance(connection, LentConnection):
         return
     if (unit := CURRENT_UNIT.get(None)) is not None:
-        if _escapes(unit, connection):
-            warn_in_handler("a write with SQLAlchemy", UNJOINED, sql)
+        if _is_outside_transaction(unit, connection):
+            warn_in_handler("a write with SQLAlchemy", JOIN_REMEDY, sql)
     elif (root := connection.get_transaction()) is not None:
-        _OfConnection(root).enter()
+        _ConnectionWrites(root).register()
 
 
-def _escapes(unit: UnitOfWork, connection: Connection) -> bool:
-    is_of_test = unit._cheap_savepoints and unit.connection is not None  # only the test knows what it covers
+def _is_outside_transaction(unit: UnitOfWork, connection: Connection) -> bool:
+    is_test_transaction = unit._cheap_savepoints and unit.connection is not None  # only the test knows what it covers
     is_covered = unit.loan is not None and unit.loan._covers(connection)
-    return not is_of_test and not is_covered
+    return not is_test_transaction and not is_covered
 
 
 def _refuse_if_locked_out(connection: Connection, sql: str) -> None:
+    """Raise `BrokerRefused` for a write in `outside_transaction` to a SQLite file that its own handler has locked."""
     unit = surrounding_unit()
     if unit is None or unit is CURRENT_UNIT.get(None) or isinstance(connection, LentConnection):
         return
-    if unit._locks_file(os.path.realpath(connection.engine.url.database or "")) and parsed(sql).effect is Effect.WRITE:
-        raise BrokerRefused(_ONE_WRITER)
+    if (
+        unit._locks_file(os.path.realpath(connection.engine.url.database or ""))
+        and parse_statement(sql).effect is Effect.WRITE
+    ):
+        raise BrokerRefused(_SQLITE_IS_LOCKED)

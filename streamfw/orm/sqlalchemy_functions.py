@@ -1,4 +1,7 @@
-"""Asks the database whether a query calls a function that may write, as in ``select debit(..)``."""
+"""Asks the database's catalog whether a query calls a function that may write, as in ``select debit(..)``.
+
+Joined sessions need this, because the text of such a query looks like a read.
+"""
 
 from __future__ import annotations
 
@@ -7,48 +10,56 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect
 
-from .effects import Effect, Statement
+from .effects import Effect, ParsedStatement
 
 # Postgres lets only volatile functions write. Of those in C, such as random(), hardly any does.
-_POSTGRES: Final = """select lower(p.proname) from pg_catalog.pg_proc p
+_POSTGRES_QUERY: Final = """select lower(p.proname) from pg_catalog.pg_proc p
 join pg_catalog.pg_language l on l.oid = p.prolang where lower(p.proname) in ({}) and p.provolatile = 'v'
 and (l.lanname not in ('c', 'internal') or p.proname ~ '^(pg_notify|lo_|lowrite)')"""
 # MySQL does not enforce READS SQL DATA, so every stored function counts. SQLite has none.
-_MYSQL: Final = "select lower(routine_name) from information_schema.routines where lower(routine_name) in ({})"
-_WRITERS: Final = {"postgresql": _POSTGRES, "mysql": _MYSQL, "mariadb": _MYSQL}
-_MOST_NAMES: Final = 10_000
-_may_write: Final[WeakKeyDictionary[Dialect, dict[str, bool]]] = WeakKeyDictionary()  # each engine has its own dialect
+_MYSQL_QUERY: Final = "select lower(routine_name) from information_schema.routines where lower(routine_name) in ({})"
+_QUERY_BY_DIALECT: Final = {"postgresql": _POSTGRES_QUERY, "mysql": _MYSQL_QUERY, "mariadb": _MYSQL_QUERY}
+_MAX_CACHED_NAMES: Final = 10_000
+# For each engine, which has a dialect of its own: whether a function may write, by its name.
+_may_write: Final[WeakKeyDictionary[Dialect, dict[str, bool]]] = WeakKeyDictionary()
 
 
-def effect_on(connection: Connection, statement: Statement) -> Effect:
-    """Return the effect of a statement. Each new name of a function costs one query on `connection`."""
+def effect_with_functions(connection: Connection, statement: ParsedStatement) -> Effect:
+    """Return the effect of a statement, or `Effect.WRITE` if it calls a function that may write.
+
+    Each new name of a function costs one query on `connection`.
+    """
     dialect = connection.dialect
-    if statement.effect >= Effect.UNKNOWN or not statement.calls or dialect.name not in _WRITERS:
+    if statement.effect >= Effect.UNKNOWN or not statement.calls or dialect.name not in _QUERY_BY_DIALECT:
         return statement.effect
-    known = _may_write.setdefault(dialect, {})
-    if new := [name for name in statement.calls if name not in known]:
-        if len(known) > _MOST_NAMES:
+    cached = _may_write.setdefault(dialect, {})
+    if uncached := [name for name in statement.calls if name not in cached]:
+        if len(cached) > _MAX_CACHED_NAMES:
             forget_functions(dialect)
-        writers = _writers_among(connection, new)
-        known.update({name: name in writers for name in new})
-    return Effect.WRITE if any(known[name] for name in statement.calls) else statement.effect
+        writers = _query_writing_functions(connection, uncached)
+        cached.update({name: name in writers for name in uncached})
+    return Effect.WRITE if any(cached[name] for name in statement.calls) else statement.effect
 
 
-def writers_in(dialect: Dialect, statement: Statement) -> set[str]:
-    """Return the functions for which `effect_on` has counted a query as a write."""
-    known = _may_write.get(dialect, {})
-    return {name for name in statement.calls if known.get(name)}
+def writing_functions(dialect: Dialect, statement: ParsedStatement) -> set[str]:
+    """Return the functions for which `effect_with_functions` has counted a query as a write."""
+    cached = _may_write.get(dialect, {})
+    return {name for name in statement.calls if cached.get(name)}
 
 
 def forget_functions(dialect: Dialect) -> None:
-    """Ask again from now on. A query may have failed because a migration has yet to create its function."""
+    """Clear the cache of an engine. A query may have failed because a migration has yet to create its function."""
     _may_write.pop(dialect, None)
 
 
-def _writers_among(connection: Connection, names: list[str]) -> set[str]:
-    """Use the driver's cursor, which calls no listener. The names consist of word characters."""
+def _query_writing_functions(connection: Connection, names: list[str]) -> set[str]:
+    """Return the functions among `names` that may write.
+
+    It uses the driver's cursor, which calls no listener. The names consist of word characters, so they need no
+    escaping.
+    """
     cursor = connection.connection.cursor()
-    cursor.execute(_WRITERS[connection.dialect.name].format(", ".join(f"'{name}'" for name in names)))
+    cursor.execute(_QUERY_BY_DIALECT[connection.dialect.name].format(", ".join(f"'{name}'" for name in names)))
     writers = {row[0] for row in cursor.fetchall()}
     cursor.close()
     return writers

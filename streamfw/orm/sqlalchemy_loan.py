@@ -1,4 +1,9 @@
-"""A connection of SQLAlchemy for one transaction, and the session that a handler takes as a parameter."""
+"""Lends a connection of SQLAlchemy to the store for one transaction, and makes the handler's session parameter.
+
+The store begins and ends the transaction on the driver's connection. So a handler's ``commit()`` only flushes, and its
+session's ``after_commit`` listeners run after the store's commit. A *step* is a function that the handler has passed to
+`after_commit`.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +24,14 @@ from streamfw.brokerkit.private.sqlalchemy import LentConnection
 from streamfw.brokerkit.store.callers import binds_of_session
 from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.contracts.store.sql import Loan, Undo
-from streamfw.contracts.store.watch import StatementWatch, ended_within
-from streamfw.outcome.asking import as_success, reason_to_undo
+from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
+from streamfw.outcome.asking import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import context_after_commit
-from streamfw.util.contexts import apart
+from streamfw.util.contexts import await_in_context
 
-from .base import SESSION, is_lost
-from .sqlalchemy_savepoints import begin_on_sqlite, follow, take_savepoint
+from .base import SESSION, is_connection_closed
+from .sqlalchemy_savepoints import begin_on_sqlite, follow_savepoints, take_savepoint
 from .sqlalchemy_waits import report_waits_of
 
 if TYPE_CHECKING:  # it needs greenlet
@@ -37,32 +42,39 @@ Maker: TypeAlias = "async_sessionmaker[Any] | sessionmaker[Any]"
 
 
 class SessionLoan(Loan):
-    """Uses the blocking API throughout. For an async engine, that runs in a greenlet, as in SQLAlchemy itself."""
+    """A SQLAlchemy connection for one transaction, with a new session for each call of a handler.
+
+    It uses the blocking API throughout. For an async engine, that runs in a greenlet, as in SQLAlchemy itself.
+    """
 
     _connection_class = LentConnection
 
     def __init__(self, maker: Maker, blocking: bool) -> None:
         self._maker = maker
         self._blocking = blocking
-        self._run = in_handler_thread if blocking else util.greenlet_spawn
-        self._stack = ExitStack()
+        self._run_blocking = in_handler_thread if blocking else util.greenlet_spawn
+        self._cleanup = ExitStack()
         self.watch = StatementWatch()
-        # Each with the context variables of its handler, and its `StatementWatch.point`.
-        self._flushed: list[tuple[Session, Context, Callable[[], bool]]] = []
-        self._session: Session | None = None  # while its handler runs
-        self._failed: Session | None = None
-        self._given: object = None  # the session as its handler got it
-        self._read_later = False
-        self._on_asyncpg = False
-        self._joined: set[SessionTransaction] = set()  # those of the last call that have publishes or steps
-        self._begun_early: SessionTransaction | None = None  # by `join`, and not yet by the handler
+        # The sessions whose listeners run after the commit. Each comes with the context variables of its handler, and
+        # its `StatementWatch.point`, which tells whether a rollback to a savepoint has undone it.
+        self._flushed_sessions: list[tuple[Session, Context, Callable[[], bool]]] = []
+        self._running_session: Session | None = None  # the session of the handler that is running
+        self._last_session: Session | None = None  # the session of the last call that has ended
+        self._handler_session: object = None  # the session as its handler got it, which may be async
+        self._has_steps = False  # whether a step may read the session's objects after the commit
+        self._on_asyncpg = False  # whether the driver is asyncpg, whose adapter keeps its own record of the transaction
+        # The session transactions of the last call that have publishes or steps.
+        self._joined_transactions: set[SessionTransaction] = set()
+        # The session transaction that `join` has begun, before the handler did.
+        self._begun_early: SessionTransaction | None = None
 
     def open(self, engine: Engine | AsyncEngine) -> None:
-        plain = engine if isinstance(engine, Engine) else engine.sync_engine
-        report_waits_of(plain)
-        connection = self._connection_class(plain)
+        """Take a connection from `engine`, and begin SQLAlchemy's transaction on it."""
+        sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
+        report_waits_of(sync_engine)
+        connection = self._connection_class(sync_engine)
         self._connection = connection
-        self._stack.enter_context(connection)
+        self._cleanup.enter_context(connection)
         self._bind: object = connection
         if not self._blocking:
             from sqlalchemy.ext.asyncio import AsyncConnection
@@ -73,7 +85,7 @@ class SessionLoan(Loan):
         connection.rolled_back = False
         self.driver = connection.connection.driver_connection
         self._adapter = connection.connection.dbapi_connection
-        self._stack.callback(self._discard_if_lost)
+        self._cleanup.callback(self._discard_if_lost)
         self._on_asyncpg = connection.dialect.driver == "asyncpg"
         if self._on_asyncpg and not private.ASYNCPG_ADAPTER.problem:
             self.isolation = cast(Any, self._adapter).isolation_level
@@ -88,95 +100,109 @@ class SessionLoan(Loan):
         self._transaction = connection.begin_nested() if connection.in_transaction() else connection.begin()
         self.driver = connection.connection.driver_connection
         self._adapter = connection.connection.dbapi_connection
-        self._stack.callback(self._transaction.close)
-        follow(connection, self.watch, self._stack)
+        self._cleanup.callback(self._transaction.close)
+        follow_savepoints(connection, self.watch, self._cleanup)
 
-    def without_store(self) -> None:
-        """Note that no store will send ``BEGIN``."""
+    def begin_before_savepoints(self) -> None:
+        """Send ``BEGIN`` before a savepoint on SQLite, because no store will send it."""
         event.listen(self._connection, "savepoint", begin_on_sqlite)
 
     async def savepoint(self, name: str) -> Undo:
-        """See `Loan.savepoint`."""
+        """Take a savepoint that SQLAlchemy does not see, and return a function that rolls back to it."""
         transaction = self._transaction
-        roll_back = await take_savepoint(self._run, self._connection, name)
+        roll_back = await take_savepoint(self._run_blocking, self._connection, name)
 
         async def undo() -> None:
             if self._transaction is not transaction:  # on a test's connection, the savepoint has ended with it
-                await self._run(self._transaction.rollback)
+                await self._run_blocking(self._transaction.rollback)
                 await self.forget_call()
             await roll_back()
 
         return undo
 
     def _discard_if_lost(self) -> None:
+        """Keep the pool from reusing a lost connection. After a stale one, discard its idle connections too."""
         if self._is_stale:
             discard_idle(self._connection.engine.pool)
-        if self.lost or is_lost(self.driver):
+        if self.lost or is_connection_closed(self.driver):
             self._connection.invalidate()
 
     def begun(self, transaction: object) -> None:
-        """See `Loan.begun`."""
+        """Pass the store's transaction to the adapter of asyncpg, so that it sends no ``BEGIN`` or
+        ``COMMIT`` itself.
+        """
         if not self._on_asyncpg:
             return
         if not private.ASYNCPG_ADAPTER.problem:
-            private.tell_adapter(self._adapter, transaction)
+            private.set_adapter_transaction(self._adapter, transaction)
         elif transaction is not None:  # the maker got its engine after the start
             private.ASYNCPG_ADAPTER.require()
 
     def handle(self) -> object:
-        """See `Loan.handle`."""
-        return self._bind if self._given is None else self._given
+        """Return the handler's session, or the connection if it has none. See `Loan.handle`."""
+        return self._bind if self._handler_session is None else self._handler_session
 
     def _covers(self, using: object) -> bool:
-        """See `Loan._covers`."""
+        """Return whether `using` is this connection, or a session that is bound to it."""
         return super()._covers(using) or self._connection in binds_in(using)
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """See `Loan.call`. Each call has a session of its own, whose ``commit()`` only flushes."""
         session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
-        self._given = session
-        plain = cast(Session, getattr(session, "sync_session", session))
+        self._handler_session = session
+        sync_session = cast(Session, getattr(session, "sync_session", session))
         connection = self._connection
-        vars(plain)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
-        self._stack.callback(plain.close)
-        for name, method in (("begin", self._begin), ("close", self._close)):
-            vars(plain)[name] = partial(method, plain)
-            self._stack.callback(vars(plain).pop, name, None)  # a cycle would leave the session to the collector
-        self._session = plain
-        self._read_later = False
-        self._joined = set()
-        bound = partial(
+        vars(sync_session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
+        self._cleanup.callback(sync_session.close)
+        for name, method in (("begin", self._begin_session), ("close", self._close_session)):
+            vars(sync_session)[name] = partial(method, sync_session)
+            # A cycle would leave the session to the collector.
+            self._cleanup.callback(vars(sync_session).pop, name, None)
+        self._running_session = sync_session
+        self._has_steps = False
+        self._joined_transactions = set()
+        bound_handler = partial(
             handler,
-            *(session if one is SESSION else one for one in args),
-            **{name: session if one is SESSION else one for name, one in kwargs.items()},
+            *(session if argument is SESSION else argument for argument in args),
+            **{name: session if argument is SESSION else argument for name, argument in kwargs.items()},
         )
         if not self._blocking:
-            return self._call_async(cast("Callable[[], Awaitable[object]]", bound), plain)
+            return self._call_async(cast("Callable[[], Awaitable[object]]", bound_handler), sync_session)
         try:
-            result = bound()
+            result = bound_handler()
         except MAY_SUCCEED as raised:
-            result = as_success(raised)
+            result = reraise_unless_success(raised)
         except InvalidRequestError as raised:
             result = raised
         finally:
-            self._session = None
-            self._failed = plain
-        return self._flush(plain, result)
+            self._running_session = None
+            self._last_session = sync_session
+        return self._finish_call(sync_session, result)
 
-    def _begin(self, session: Session, nested: bool = False) -> SessionTransaction:
-        """SQLAlchemy would send ``SAVEPOINT`` only with its own next statement."""
-        early = self._begun_early
+    def _begin_session(self, session: Session, nested: bool = False) -> SessionTransaction:
+        """Replace the session's ``begin()``: reuse the transaction that `join` has begun, and send a savepoint at once.
+
+        SQLAlchemy would send ``SAVEPOINT`` only with its own next statement.
+        """
+        begun_early = self._begun_early
         self._begun_early = None
-        if not nested and early is not None and early is session.get_transaction():
-            return early
+        if not nested and begun_early is not None and begun_early is session.get_transaction():
+            return begun_early
         transaction = type(session).begin(session, nested=nested)
         if nested:
             session.connection()
         return transaction
 
-    def _close(self, session: Session) -> None:
-        """A publish must not be committed without the objects that were added."""
-        if session is self._session and session.is_active and session.get_transaction() in self._joined:
+    def _close_session(self, session: Session) -> None:
+        """Replace the session's ``close()``: flush first if the handler has published or added a step.
+
+        A publish must not be committed without the objects that were added.
+        """
+        if (
+            session is self._running_session
+            and session.is_active
+            and session.get_transaction() in self._joined_transactions
+        ):
             session.flush()
         type(session).close(session)
 
@@ -184,71 +210,82 @@ class SessionLoan(Loan):
         try:
             result = await handler()
         except MAY_SUCCEED as raised:
-            result = as_success(raised)
+            result = reraise_unless_success(raised)
         except InvalidRequestError as raised:
             result = raised
         finally:
-            self._session = None
-            self._failed = session
-        return await util.greenlet_spawn(self._flush, session, result)
+            self._running_session = None
+            self._last_session = session
+        return await util.greenlet_spawn(self._finish_call, session, result)
 
-    def _flush(self, session: Session, result: object) -> object:
+    def _finish_call(self, session: Session, result: object) -> object:
+        """Flush the session of a handler whose writes are to be kept, and return the handler's `result`.
+
+        A `result` that is an `InvalidRequestError` is raised. If the session has rolled back the whole transaction,
+        `BrokerRefused` is raised instead, because it explains more.
+        """
         error = result if isinstance(result, InvalidRequestError) else None
         if error is None and reason_to_undo(result) is not None:
             return result
         if not self._transaction.is_active:
-            raise ended_within("session.begin_nested()") from error
+            raise ended_in_handler_error("session.begin_nested()") from error
         if error is not None:
             raise error
-        if self._read_later:
+        if self._has_steps:
             _load_expired(session)
         if (transaction := session.get_transaction()) is not None:
             private.prepare_commit(transaction)
-            self._flushed.append((session, context_after_commit(), self.watch.point()))
+            self._flushed_sessions.append((session, context_after_commit(), self.watch.point()))
         return result
 
     async def join(self, for_step: bool = False) -> None:
-        """See `Loan.join`. It leaves the session's connection alone, because a listener may be the caller."""
-        session = self._session
+        """Tie a publish or a step to the session's transaction, so that a rollback of the session undoes it too.
+
+        See `Loan.join`. It leaves the session's connection alone, because a listener may be the caller.
+        """
+        session = self._running_session
         savepoint = None if session is None else session.get_nested_transaction()
         if not self._transaction.is_active or (savepoint is not None and private.is_rolled_back(savepoint)):
-            raise ended_within("session.begin_nested()")
+            raise ended_in_handler_error("session.begin_nested()")
         if session is None:
             return
-        self._read_later |= for_step
+        self._has_steps |= for_step
         if (transaction := session.get_transaction()) is None:  # or a rollback would do nothing
-            transaction = await self._run(session.begin)
+            transaction = await self._run_blocking(session.begin)
             self._begun_early = transaction
-        if not self._joined:
-            event.listen(session, "after_soft_rollback", self._rolled_back)
-        self._joined.add(transaction)
+        if not self._joined_transactions:
+            event.listen(session, "after_soft_rollback", self._on_session_rollback)
+        self._joined_transactions.add(transaction)
 
-    def _rolled_back(self, _: Session, transaction: SessionTransaction) -> None:
-        """A session that has sent no statement does not tell its connection."""
-        if transaction in self._joined and self._transaction.is_active:
+    def _on_session_rollback(self, _: Session, transaction: SessionTransaction) -> None:
+        """Roll back the connection's transaction, because a session that has sent no statement does not do that."""
+        if transaction in self._joined_transactions and self._transaction.is_active:
             self._transaction.rollback()
 
     async def keep_call(self) -> None:
         """See `Loan.keep_call`. What was published must not be committed without the objects that were added."""
         await super().keep_call()
-        if self._failed is not None and self._joined:
-            await self._run(self._failed.flush)
+        if self._last_session is not None and self._joined_transactions:
+            await self._run_blocking(self._last_session.flush)
 
     async def flush_call(self) -> None:
-        """See `Loan.flush_call`."""
-        if self._failed is not None:
-            await self._run(self._failed.flush)
+        """Flush the session of the last call. See `Loan.flush_call`."""
+        if self._last_session is not None:
+            await self._run_blocking(self._last_session.flush)
 
     async def forget_call(self) -> None:
         """See `Loan.forget_call`."""
-        await self._run(self._forget_call)
+        await self._run_blocking(self._forget_call)
 
     def _forget_call(self) -> None:
-        if self._failed is not None:
-            self._failed.close()
+        """Close the last call's session, and begin SQLAlchemy's transaction again if that session has rolled
+        it back.
+        """
+        if self._last_session is not None:
+            self._last_session.close()
         if not self._transaction.is_active and isinstance(self._transaction, NestedTransaction):  # within a test's
             self._transaction = self._connection.begin_nested()
-            self._stack.callback(self._transaction.close)
+            self._cleanup.callback(self._transaction.close)
         if not self._transaction.is_active and not self._connection.invalidated:
             self._connection.rollback()
             self._transaction = self._connection.begin()
@@ -257,38 +294,40 @@ class SessionLoan(Loan):
     def own_error(self, error: Exception) -> Exception:
         """See `Loan.own_error`. asyncpg's errors pass through SQLAlchemy's adapter first."""
         dialect = self._connection.dialect
-        base: type[Exception] = dialect.loaded_dbapi.Error
-        if self._on_asyncpg and not isinstance(error, base):
+        dbapi_error_class: type[Exception] = dialect.loaded_dbapi.Error
+        if self._on_asyncpg and not isinstance(error, dbapi_error_class):
             try:
                 private.raise_adapted(self._adapter, error)
-            except (base, type(error)) as adapted:
+            except (dbapi_error_class, type(error)) as adapted:
                 error = adapted
-        if not isinstance(error, base):
+        if not isinstance(error, dbapi_error_class):
             return error
-        own = DBAPIError.instance(None, None, error, base, dialect=dialect)
-        own.__cause__ = error
-        return own
+        wrapped = DBAPIError.instance(None, None, error, dbapi_error_class, dialect=dialect)
+        wrapped.__cause__ = error
+        return wrapped
 
     async def end(self, commit: bool) -> None:
         """See `Loan.end`."""
-        await self._run(partial(self._end, commit))
+        await self._run_blocking(partial(self._end, commit))
 
     def _end(self, commit: bool) -> None:
-        with self._stack:
+        """End SQLAlchemy's transaction, and clean up. After a commit, call the listeners of the sessions, in order."""
+        with self._cleanup:
             if hasattr(self, "_connection"):
                 self._connection.watch = None
             if commit:
                 self._transaction.commit()
-                kept = [(session, context) for session, context, stands in self._flushed if stands()]
-                for session, context in reversed(kept):  # the stack goes on after an error of a listener
+                committed = [(session, context) for session, context, was_kept in self._flushed_sessions if was_kept()]
+                for session, context in reversed(committed):  # the stack goes on after an error of a listener
                     session.expire_on_commit = False  # once it is closed, nothing could be loaded again
-                    self._stack.callback(self._tell_listeners, session, context)
+                    self._cleanup.callback(self._call_commit_listeners, session, context)
 
-    def _tell_listeners(self, session: Session, context: Context) -> None:
+    def _call_commit_listeners(self, session: Session, context: Context) -> None:
+        """Commit a session that is already flushed, so that its listeners run, in the `context` of its handler."""
         if self._blocking:
             context.run(session.commit)
         else:  # what a listener awaits runs outside of its greenlet
-            util.await_only(apart(util.greenlet_spawn, session.commit, context))
+            util.await_only(await_in_context(util.greenlet_spawn, session.commit, context))
 
 
 def binds_in(using: Any) -> list[object]:
@@ -304,7 +343,7 @@ def binds_in(using: Any) -> list[object]:
 def _load_expired(session: Session) -> None:
     """Load what a step may read after the commit, because the session is closed then."""
     session.flush()
-    for one in list(session):
-        if names := inspect(one).expired_attributes:
+    for instance in list(session):
+        if expired_names := inspect(instance).expired_attributes:
             with suppress(InvalidRequestError):  # its row is gone
-                session.refresh(one, list(names))
+                session.refresh(instance, list(expired_names))

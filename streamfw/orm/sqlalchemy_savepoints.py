@@ -1,4 +1,7 @@
-"""Takes and follows savepoints on a session or connection of SQLAlchemy, for the transactions of the memory broker."""
+"""Takes and follows savepoints on a session or connection of SQLAlchemy, for the transactions of the memory broker.
+
+That broker has no database, so tests rely on these savepoints to undo the writes of a failed call.
+"""
 
 from __future__ import annotations
 
@@ -15,64 +18,84 @@ from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 
-Run: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
+RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
-def follow(given: object, watch: StatementWatch, stack: ExitStack) -> Callable[[str], Awaitable[Undo]] | None:
-    """Report the savepoints of a test's session or connection to `watch`, until `stack` is closed. Return its
-    `take_savepoint`, or None if it has no database."""
-    target = getattr(given, "sync_session", None) or getattr(given, "sync_connection", given)
+def follow_savepoints(
+    session_or_connection: object, watch: StatementWatch, stack: ExitStack
+) -> Callable[[str], Awaitable[Undo]] | None:
+    """Report the savepoints of a test's session or connection to `watch`, until `stack` is closed.
+
+    Return `take_savepoint`, bound to that session or connection, or None if it has no database.
+    """
+    target = getattr(session_or_connection, "sync_session", None) or getattr(
+        session_or_connection, "sync_connection", session_or_connection
+    )
 
     def listen(source: object, name: str, listener: Callable[..., None]) -> None:
         event.listen(source, name, listener)
         stack.callback(event.remove, source, name, listener)
 
-    def note(script: str, transaction: SessionTransaction | None) -> None:
+    def report(script: str, transaction: SessionTransaction | None) -> None:
         if transaction is not None and transaction.nested:
             watch.note(script.format(id(transaction)))
 
     if isinstance(target, Connection):
         listen(target, "savepoint", partial(begin_on_sqlite))
-        listen(target, "after_cursor_execute", lambda _, cursor, sql, *rest: watch.note(sql))
-        return partial(take_savepoint, _in_loop if target is given else util.greenlet_spawn, target)
+        listen(target, "after_cursor_execute", lambda _, cursor, sql, *args: watch.note(sql))
+        return partial(take_savepoint, _run_in_loop if target is session_or_connection else util.greenlet_spawn, target)
     if not isinstance(target, Session) or getattr(target, "bind", None) is None:
         return None
     # A session sends SAVEPOINT only with its next statement. One that ends without a release was rolled back.
-    listen(target, "after_transaction_create", lambda _, begun: note("savepoint {0}", begun))
-    listen(target, "after_commit", lambda _: note("release {0}", target.get_nested_transaction()))
-    listen(target, "after_transaction_end", lambda _, ended: note("rollback to {0}; release {0}", ended))
-    listen(target, "after_begin", lambda _, begun, used: listen(used, "savepoint", partial(begin_on_sqlite)))
-    return partial(take_savepoint, in_handler_thread if target is given else util.greenlet_spawn, target)
+    listen(target, "after_transaction_create", lambda _, transaction: report("savepoint {0}", transaction))
+    listen(target, "after_commit", lambda _: report("release {0}", target.get_nested_transaction()))
+    listen(target, "after_transaction_end", lambda _, transaction: report("rollback to {0}; release {0}", transaction))
+    listen(
+        target,
+        "after_begin",
+        lambda _, transaction, connection: listen(connection, "savepoint", partial(begin_on_sqlite)),
+    )
+    return partial(
+        take_savepoint, in_handler_thread if target is session_or_connection else util.greenlet_spawn, target
+    )
 
 
-async def _in_loop(function: Callable[[], object]) -> object:
+async def _run_in_loop(function: Callable[[], object]) -> object:
     return function()  # only async handlers take a connection, and sqlite3 refuses other threads
 
 
 def begin_on_sqlite(connection: Connection, _: object) -> None:
-    """sqlite3 sends ``BEGIN`` only before a write. The release of an earlier savepoint would commit."""
+    """Send ``BEGIN`` before a savepoint, if SQLite is in no transaction.
+
+    sqlite3 sends ``BEGIN`` only before a write. The release of an earlier savepoint would commit.
+    """
     if _is_idle_sqlite(connection):
-        _send(connection, "begin")
+        _execute_on_driver(connection, "begin")
 
 
 def lock_on_sqlite(connection: Connection) -> None:
     """Begin with the write lock. Once a transaction has read, SQLite fails instead of waiting for that lock."""
     if _is_idle_sqlite(connection):
-        _send(connection, "begin immediate")
+        _execute_on_driver(connection, "begin immediate")
 
 
-async def take_savepoint(run: Run, target: Session | Connection, name: str) -> Undo:
-    """See `Loan.savepoint`. `run` makes the blocking calls."""
-    take = partial(_of_session, target) if isinstance(target, Session) else partial(_of_connection, target)
+async def take_savepoint(run: RunBlocking, target: Session | Connection, name: str) -> Undo:
+    """Take a savepoint, and return a function that rolls back to it. `run` makes the blocking calls."""
+    take = (
+        partial(_session_savepoint, target) if isinstance(target, Session) else partial(_connection_savepoint, target)
+    )
     return partial(run, await run(partial(take, name)))
 
 
-def _of_session(session: Session, name: str) -> Callable[[], None]:
-    """``begin_nested()`` would call the commit listeners once more, and refuse the handler's ``begin()``."""
+def _session_savepoint(session: Session, name: str) -> Callable[[], None]:
+    """Flush a session, take a savepoint on its connection, and return a function that rolls both back.
+
+    ``begin_nested()`` would call the commit listeners once more, and refuse the handler's ``begin()``.
+    """
     session.flush()
     had_begun = session.in_transaction()
     bind = session.connection() if had_begun else session.bind
-    roll_back = _of_connection(bind, name) if isinstance(bind, Connection) else session.rollback
+    roll_back = _connection_savepoint(bind, name) if isinstance(bind, Connection) else session.rollback
 
     def undo() -> None:
         session.expunge_all()
@@ -83,20 +106,23 @@ def _of_session(session: Session, name: str) -> Callable[[], None]:
     return undo
 
 
-def _of_connection(connection: Connection, name: str) -> Callable[[], None]:
+def _connection_savepoint(connection: Connection, name: str) -> Callable[[], None]:
+    """Return a function that rolls the connection back to this point. Take a savepoint if that needs one."""
     transaction = connection.get_nested_transaction() or connection.get_transaction()
     if transaction is None:
         return connection.rollback
     # On SQLite, a savepoint would keep the locks of reads, and concurrent handlers would then fail to write.
-    is_needed = not _is_idle_sqlite(connection) and getattr(connection.connection, "autocommit", False) is not True
-    if is_needed:
-        _send(connection, f"savepoint {name}")
+    needs_savepoint = (
+        not _is_idle_sqlite(connection) and getattr(connection.connection, "autocommit", False) is not True
+    )
+    if needs_savepoint:
+        _execute_on_driver(connection, f"savepoint {name}")
 
     def undo() -> None:
         if not transaction.is_active and not isinstance(connection, LentConnection):
             return  # a failed flush has rolled back further
-        if is_needed:
-            _send(connection, f"rollback to savepoint {name}")
+        if needs_savepoint:
+            _execute_on_driver(connection, f"rollback to savepoint {name}")
         else:
             connection.connection.rollback()
 
@@ -107,6 +133,6 @@ def _is_idle_sqlite(connection: Connection) -> bool:
     return getattr(connection.connection.driver_connection, "in_transaction", None) is False
 
 
-def _send(connection: Connection, sql: str) -> None:
+def _execute_on_driver(connection: Connection, sql: str) -> None:
     with closing(connection.connection.cursor()) as cursor:
         cursor.execute(sql)

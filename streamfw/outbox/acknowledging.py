@@ -1,4 +1,9 @@
-"""The subscriber's side of `Tracked`: ends the stored messages that it has finished, and leaves out their copies."""
+"""The subscriber's side of `Tracked`: removes finished messages from the store, and skips their copies.
+
+`Tracked` publishes a stored message again until it is removed. So one *publish* can have several *sends*, and the
+others are *copies* once one of them has finished. A *mark* in the store says which send that was; see
+`FinishedPublishes`. A *label* distinguishes a send from the first one.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +18,20 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.slot import untimed
 from streamfw.contracts.store.tracked import TRACKED, TrackedMessages
 from streamfw.errors import BrokerError
-from streamfw.inbox.after_verdict import Succeeded, after_verdict
-from streamfw.inbox.publishes import Send, send_of
+from streamfw.inbox.after_verdict import HasSucceeded, after_verdict
+from streamfw.inbox.publishes import PublishSend, send_of
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.outcome import Retry
 from streamfw.unit_of_work import current_unit
 from streamfw.util.clock import wall_time
 from streamfw.vocabulary.middleware import Next
 
-from .finished import Finished
+from .finished import FinishedPublishes
 
 logger = logging.getLogger("streamfw")
-_GROUP: Final = 1000  # messages that are removed together
-_MOST: Final = 100_000  # messages that wait for their removal; others come again when the store is back
-_AWAY: Final = 1.0  # seconds between two tries while the store is away
+_REMOVAL_BATCH_SIZE: Final = 1000  # messages that are removed together
+_MAX_PENDING_REMOVALS: Final = 100_000  # messages that wait for their removal; others come again when the store is back
+_RETRY_SECONDS: Final = 1.0  # between two tries while the store is unreachable
 
 
 def receipt_of(message: Message | Outgoing) -> tuple[str, str]:
@@ -34,92 +39,110 @@ def receipt_of(message: Message | Outgoing) -> tuple[str, str]:
     return message.message_id, message.headers.get(TRACKED, "1")
 
 
-class _Ending(NamedTuple):
+class _Removal(NamedTuple):
     """A message to remove from the store, and the send that must be marked before."""
 
     receipt: tuple[str, str]
-    send: Send | None
+    send: PublishSend | None
 
 
 class Acknowledger:
-    """Works for all subscribers of one running app. `finished` is None if the store cannot keep marks. `again`
-    is the option of `Tracked`."""
+    """Acknowledges the tracked messages of all subscribers of one running app.
 
-    def __init__(self, tracked: TrackedMessages, finished: Finished | None, again: float) -> None:
-        self.removing = Trouble(logger, "removing tracked messages")
-        self.looking = Trouble(logger, "looking for copies of tracked messages")
+    `finished` is None if the store cannot keep marks. `again` is the option of `Tracked`.
+    """
+
+    def __init__(self, tracked: TrackedMessages, finished: FinishedPublishes | None, again: float) -> None:
+        self.removal_trouble = Trouble(logger, "removing tracked messages")
+        self.lookup_trouble = Trouble(logger, "looking for copies of tracked messages")
         self._tracked = tracked
-        self._young = again / 2  # a message of this age has no copy yet, even if the clocks differ a little
+        # Seconds; a younger message has no copy yet, even if the clocks differ a little.
+        self._min_age_for_copy = again / 2
         self._finished = finished
-        self._endings: list[_Ending] = []
-        self._unanswered: Send | None = None  # of the last look that has failed
-        self._ended = Signal()
+        self._pending_removals: list[_Removal] = []
+        self._failed_lookup: PublishSend | None = None  # a send of the last look-up that has failed
+        self._wakeup = Signal()
         self._stopping = False
 
     # -- around a handler
 
-    async def handle(self, given: Message | MessageBatch, call_next: Next, ordered: bool) -> object:
-        """Call the handler without the copies of finished messages, and end the messages that succeed."""
-        messages = given.messages if isinstance(given, MessageBatch) else [given]
-        if not any(TRACKED in one.headers for one in messages):
-            return await call_next(given)
-        sends = [self._send_of(one) for one in messages]
-        copies = await self._copies(messages, sends, ordered)
-        if len(copies) == len(messages):
+    async def handle(self, message_or_batch: Message | MessageBatch, call_next: Next, ordered: bool) -> object:
+        """Call the handler without the copies of finished messages, and remove the messages that succeed."""
+        messages = message_or_batch.messages if isinstance(message_or_batch, MessageBatch) else [message_or_batch]
+        if not any(TRACKED in message.headers for message in messages):
+            return await call_next(message_or_batch)
+        sends = [self._send_of(message) for message in messages]
+        copy_indexes = await self._find_copies(messages, sends, ordered)
+        if len(copy_indexes) == len(messages):
             return None
         handled = [
-            (message, _Ending(receipt_of(message), sends[place]))
-            for place, message in enumerate(messages)
-            if TRACKED in message.headers and place not in copies
+            (message, _Removal(receipt_of(message), sends[index]))
+            for index, message in enumerate(messages)
+            if TRACKED in message.headers and index not in copy_indexes
         ]
         try:
-            if copies and isinstance(given, MessageBatch):
-                return await call_next(given.without(copies))
-            return await call_next(given)
+            if copy_indexes and isinstance(message_or_batch, MessageBatch):
+                return await call_next(message_or_batch.without(copy_indexes))
+            return await call_next(message_or_batch)
         finally:
             unit = current_unit()
             if self._finished is not None and unit is not None and unit.terms.shared:  # a copy may follow in it
-                self._finished.note(_sends_of([ending for _, ending in handled]))
-            await after_verdict(partial(self._end_successes, handled, ordered), if_detached=False)
+                self._finished.record(_sends_of([removal for _, removal in handled]))
+            await after_verdict(partial(self._acknowledge_successes, handled, ordered), if_detached=False)
 
-    def _send_of(self, message: Message) -> Send | None:
+    def _send_of(self, message: Message) -> PublishSend | None:
         if self._finished is None or TRACKED not in message.headers:
             return None
         return send_of(message)
 
-    async def _copies(self, messages: Sequence[Message], sends: Sequence[Send | None], ordered: bool) -> list[int]:
-        """Return the places of the messages that the handler must not get."""
+    async def _find_copies(
+        self, messages: Sequence[Message], sends: Sequence[PublishSend | None], ordered: bool
+    ) -> list[int]:
+        """Return the indexes of the messages that are copies, which the handler must not get."""
         finished = self._finished
         if finished is None:
             return []
-        # A mark may be written during the look, so the unwritten ones are read first.
-        noted = {send for send in sends if send is not None and finished.is_noted_copy(send)}
-        wanted: list[Send] = []
-        old = wall_time() - self._young
+        # A mark may be written during the look-up, so the unwritten ones are read first.
+        local_copies = {send for send in sends if send is not None and finished.is_local_copy(send)}
+        to_look_up: list[PublishSend] = []
+        may_have_copy_before = wall_time() - self._min_age_for_copy
         for message, send in zip(messages, sends, strict=True):
-            if send is not None and send not in noted and (ordered or send.label or message.timestamp < old):
-                wanted.append(send)
-        with finished.watching() as meanwhile:
-            marked = await self._marked(finished, wanted, ordered)
-        ended = {send.publish for send in meanwhile}
-        noted.update(send for send in wanted if send.publish in ended and send not in meanwhile)
-        copies: list[int] = []
-        in_batch: set[str] = set()
-        for place, send in enumerate(sends):
+            if (
+                send is not None
+                and send not in local_copies
+                and (ordered or send.label or message.timestamp < may_have_copy_before)
+            ):
+                to_look_up.append(send)
+        with finished.collect_recorded() as finished_meanwhile:
+            marked_copies = await self._look_up_copies(finished, to_look_up, ordered)
+        finished_publishes = {send.publish for send in finished_meanwhile}
+        local_copies.update(
+            send for send in to_look_up if send.publish in finished_publishes and send not in finished_meanwhile
+        )
+        copy_indexes: list[int] = []
+        publishes_in_batch: set[str] = set()
+        for index, send in enumerate(sends):
             if send is None:
                 continue
-            if send in marked:
-                self._remove_soon([_Ending(receipt_of(messages[place]), None)])
-                copies.append(place)
-            elif send in noted or send.publish in in_batch:  # the other send ends the message, unless it fails
-                copies.append(place)
+            if send in marked_copies:
+                self._remove_soon([_Removal(receipt_of(messages[index]), None)])
+                copy_indexes.append(index)
+            # The other send removes the message, unless it fails.
+            elif send in local_copies or send.publish in publishes_in_batch:
+                copy_indexes.append(index)
             else:
-                in_batch.add(send.publish)
-        return copies
+                publishes_in_batch.add(send.publish)
+        return copy_indexes
 
-    async def _marked(self, finished: Finished, sends: Sequence[Send], ordered: bool) -> set[Send]:
-        """While the store is away, a message waits only if a copy would break an order."""
-        if not sends or (not ordered and self.removing.text is not None):
+    async def _look_up_copies(
+        self, finished: FinishedPublishes, sends: Sequence[PublishSend], ordered: bool
+    ) -> set[PublishSend]:
+        """Return the sends that the store's marks show to be copies.
+
+        While the store is unreachable, this raises `Retry` for an ordered subscriber, because a copy would break the
+        order. For any other, it returns none, so that the messages need not wait.
+        """
+        if not sends or (not ordered and self.removal_trouble.text is not None):
             return set()
         try:
             with untimed():
@@ -127,111 +150,116 @@ class Acknowledger:
         except BrokerError as error:
             if not ordered:
                 return set()
-            self.looking.failed(error)
-            self._unanswered = sends[0]
-            self._ended.set()
-            raise Retry(after=_AWAY, counted=False) from error
-        self.looking.worked()
+            self.lookup_trouble.failed(error)
+            self._failed_lookup = sends[0]
+            self._wakeup.set()
+            raise Retry(after=_RETRY_SECONDS, counted=False) from error
+        self.lookup_trouble.worked()
         return marked
 
-    async def _end_successes(
-        self, handled: Sequence[tuple[Message, _Ending]], ordered: bool, succeeded: Succeeded
+    async def _acknowledge_successes(
+        self, handled: Sequence[tuple[Message, _Removal]], ordered: bool, succeeded: HasSucceeded
     ) -> None:
-        endings = [ending for message, ending in handled if succeeded(message)]
+        """Record the handled messages that have succeeded as finished, and schedule their removal."""
+        removals = [removal for message, removal in handled if succeeded(message)]
         finished = self._finished
         if finished is not None:
-            finished.forget(_sends_of([ending for message, ending in handled if not succeeded(message)]))
-            finished.note(_sends_of(endings))
-        if finished is not None and ordered and _sends_of(endings):
-            await self._mark_now(finished, endings)
-        elif endings:
-            self._remove_soon(endings)
+            finished.forget(_sends_of([removal for message, removal in handled if not succeeded(message)]))
+            finished.record(_sends_of(removals))
+        if finished is not None and ordered and _sends_of(removals):
+            await self._mark_now(finished, removals)
+        elif removals:
+            self._remove_soon(removals)
 
-    async def _mark_now(self, finished: Finished, endings: Sequence[_Ending]) -> None:
-        """Write the marks before the next message of the key can begin, perhaps in another process."""
+    async def _mark_now(self, finished: FinishedPublishes, removals: Sequence[_Removal]) -> None:
+        """Write the marks before the next message of the key can start, perhaps in another process."""
         try:
             with untimed():
-                while not await self._is_written(finished, _sends_of(endings)):  # noqa: ASYNC110 - only a try can tell
-                    await asyncio.sleep(_AWAY)
-            endings = [_Ending(one.receipt, None) for one in endings]
+                while not await self._try_write_marks(finished, _sends_of(removals)):  # noqa: ASYNC110 - only a try can tell
+                    await asyncio.sleep(_RETRY_SECONDS)
+            removals = [_Removal(removal.receipt, None) for removal in removals]
         finally:
-            self._remove_soon(endings)
+            self._remove_soon(removals)
 
-    async def _is_written(self, finished: Finished, sends: Sequence[Send]) -> bool:
+    async def _try_write_marks(self, finished: FinishedPublishes, sends: Sequence[PublishSend]) -> bool:
         try:
             await finished.write(sends)
         except BrokerError as error:
-            self.removing.failed(error)
+            self.removal_trouble.failed(error)
             return False
         return True
 
-    def end(self, message: Message, is_duplicate: bool) -> None:
-        """End a message that the handler has not finished: a dead letter, a dropped one, or an inbox's duplicate."""
+    def acknowledge_unhandled(self, message: Message, is_duplicate: bool) -> None:
+        """Remove a message that the handler has not finished: a dead letter, a dropped one, or an inbox's duplicate."""
         if TRACKED not in message.headers:
             return
         send = None if is_duplicate else self._send_of(message)
         if send is not None and self._finished is not None:
-            self._finished.note([send])
-        self._remove_soon([_Ending(receipt_of(message), send)])
+            self._finished.record([send])
+        self._remove_soon([_Removal(receipt_of(message), send)])
 
     # -- removing
 
-    def _remove_soon(self, endings: Sequence[_Ending]) -> None:
-        if len(self._endings) < _MOST:
-            self._endings += endings
-            self._ended.set()
+    def _remove_soon(self, removals: Sequence[_Removal]) -> None:
+        """Queue removals for `run`. Drop them if too many are pending."""
+        if len(self._pending_removals) < _MAX_PENDING_REMOVALS:
+            self._pending_removals += removals
+            self._wakeup.set()
         elif self._finished is not None:
-            self._finished.forget(_sends_of(endings))
+            self._finished.forget(_sends_of(removals))
 
     async def run(self) -> None:
         """Remove finished messages from the store, in groups, until `stop`."""
         while not self._stopping:
-            if not self._endings:
-                await self._rest()
+            if not self._pending_removals:
+                await self._wait_for_removals()
                 continue
             try:
-                await self._remove_group()
+                await self._remove_batch()
                 if self._finished is not None:
                     await self._finished.prune()
-                self.removing.worked()
+                self.removal_trouble.worked()
             except BrokerError as error:
                 if not error.transient:
                     raise
-                self.removing.failed(error)
-                await asyncio.sleep(_AWAY)
+                self.removal_trouble.failed(error)
+                await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _rest(self) -> None:
-        """Wait for an ending. Repeat a look that has failed, because this process may get no further message."""
-        if self.looking.text is None or self._finished is None or self._unanswered is None:
-            await self._ended.wait()
+    async def _wait_for_removals(self) -> None:
+        """Wait for a removal, and repeat a look-up that has failed.
+
+        Otherwise health would keep failing, because this process may get no further message.
+        """
+        if self.lookup_trouble.text is None or self._finished is None or self._failed_lookup is None:
+            await self._wakeup.wait()
             return
-        await self._ended.wait_for(_AWAY)
+        await self._wakeup.wait_for(_RETRY_SECONDS)
         if self._stopping:
             return
         try:
-            await self._finished.copies_among([self._unanswered])
+            await self._finished.copies_among([self._failed_lookup])
         except BrokerError as error:
-            self.looking.failed(error)
+            self.lookup_trouble.failed(error)
         else:
-            self.looking.worked()
+            self.lookup_trouble.worked()
 
-    async def _remove_group(self) -> None:
-        endings = self._endings[:_GROUP]
+    async def _remove_batch(self) -> None:
+        removals = self._pending_removals[:_REMOVAL_BATCH_SIZE]
         if self._finished is not None:
-            await self._finished.write(_sends_of(endings))
-        await self._tracked.acknowledge([one.receipt for one in endings])
-        del self._endings[: len(endings)]
+            await self._finished.write(_sends_of(removals))
+        await self._tracked.acknowledge([removal.receipt for removal in removals])
+        del self._pending_removals[: len(removals)]
 
     def stop(self) -> None:
         """Let `run` return."""
         self._stopping = True
-        self._ended.set()
+        self._wakeup.set()
 
     async def close(self) -> None:
         """Remove what has finished since `stop`."""
-        while self._endings:
-            await self._remove_group()
+        while self._pending_removals:
+            await self._remove_batch()
 
 
-def _sends_of(endings: Sequence[_Ending]) -> list[Send]:
-    return [one.send for one in endings if one.send is not None]
+def _sends_of(removals: Sequence[_Removal]) -> list[PublishSend]:
+    return [removal.send for removal in removals if removal.send is not None]

@@ -1,8 +1,9 @@
 """Shortens the delay of a stored message by the time that it has waited, without changing the order of its key.
 
 A broker starts a delay when the message reaches it, and may round it up. So a message could overtake the one before it,
-if more were taken off its delay. That is allowed only as far as the earlier one has a safe lead. Another
-process may have sent the earlier one, so a message with a key always leaves that lead to one that was sent at once.
+if more were taken off its delay. So the *cut* from a delay is limited to what leaves the earlier message a safe lead.
+Another process may have sent the earlier one, so a message with a key always leaves that lead to one that was sent at
+once.
 
 This applies to an outbox without the setting `store`, which leaves delays to the broker. The waiting time is measured
 between the publisher's clock and the relay's. The lead can make a message with a key two seconds late, or more. A relay
@@ -22,45 +23,47 @@ from streamfw.message import Message, Outgoing
 
 from .outbox import Forward, published_at
 
-_PROMPT: Final = 0.25  # seconds of waiting that leave a delay as it was given
-_LEAD: Final = 2.0  # seconds by which a broker may end a delay late
-_LEAST: Final = 0.001  # without any delay, a message passes those that are due and still wait among the delayed ones
-_KEYS: Final = 50_000
+_IGNORED_WAIT_SECONDS: Final = 0.25  # a shorter wait leaves a delay as it was given
+_LEAD_SECONDS: Final = 2.0  # by which a broker may end a delay late
+# Without any delay, a message passes those that are due and still wait among the delayed ones.
+_MIN_DELAY_SECONDS: Final = 0.001
+_MAX_REMEMBERED_KEYS: Final = 50_000
 
 
-class Delays:
+class DelayAdjuster:
     """Sends to one broker with `forward`, and remembers the last delayed message of each key."""
 
     def __init__(self, forward: Forward) -> None:
         self._forward = forward
-        self._sent: OrderedDict[int, tuple[float, float]] = OrderedDict()  # the seconds taken off, and when
+        # By the hash of a key: the seconds taken off its last delay, and when.
+        self._last_cuts: OrderedDict[int, tuple[float, float]] = OrderedDict()
 
     async def send(
         self, rows: Sequence[Message | Outgoing], messages: Sequence[Outgoing], **options: object
     ) -> Sequence[PublishError | None]:
-        """Send the messages of these rows with the rest of their delays. `options` are for `forward`."""
+        """Send the messages of these rows with the remainder of their delays. `options` are for `forward`."""
         now = time.time()
         cuts: dict[int, float] = {}
-        earlier: dict[int, tuple[float, float]] = {}  # as `_sent`, within this call
-        for place, message in enumerate(messages):
+        cuts_in_call: dict[int, tuple[float, float]] = {}  # as `_last_cuts`, within this call
+        for index, message in enumerate(messages):
             if not message.delay:
                 continue
-            waited = now - (published_at(rows[place]) or now)
-            cut = waited if waited > _PROMPT else 0.0
+            waited = now - (published_at(rows[index]) or now)
+            cut = waited if waited > _IGNORED_WAIT_SECONDS else 0.0
             if message.key is not None:
                 key = hash(message.key)
-                cut = max(0.0, waited - _PROMPT - _LEAD)
-                last, at = earlier.get(key) or self._sent.get(key) or (cut, now)
-                cut = min(cut, last + max(0.0, now - at - _LEAD))
-                cuts[place] = cut
-                earlier[key] = cut, now
-            message.delay = max(0.0 if message.key is None else _LEAST, message.delay - cut)
-        answers = await self._forward(messages, **options)
-        for place, cut in cuts.items():
-            if answers[place] is None:
-                key = hash(messages[place].key)
-                self._sent[key] = cut, time.time()
-                self._sent.move_to_end(key)
-        while len(self._sent) > _KEYS:
-            self._sent.popitem(last=False)
-        return answers
+                cut = max(0.0, waited - _IGNORED_WAIT_SECONDS - _LEAD_SECONDS)
+                last_cut, last_sent_at = cuts_in_call.get(key) or self._last_cuts.get(key) or (cut, now)
+                cut = min(cut, last_cut + max(0.0, now - last_sent_at - _LEAD_SECONDS))
+                cuts[index] = cut
+                cuts_in_call[key] = cut, now
+            message.delay = max(0.0 if message.key is None else _MIN_DELAY_SECONDS, message.delay - cut)
+        errors = await self._forward(messages, **options)
+        for index, cut in cuts.items():
+            if errors[index] is None:
+                key = hash(messages[index].key)
+                self._last_cuts[key] = cut, time.time()
+                self._last_cuts.move_to_end(key)
+        while len(self._last_cuts) > _MAX_REMEMBERED_KEYS:
+            self._last_cuts.popitem(last=False)
+        return errors

@@ -1,4 +1,7 @@
-"""The fate of a row in a relay's batch, and the outcome that follows from it."""
+"""What a relay decides for each row of its batch, and the outcome that follows from it.
+
+A *relay* is the subscriber that takes rows from the outbox and publishes them to their broker.
+"""
 
 from __future__ import annotations
 
@@ -10,30 +13,33 @@ import msgspec
 from streamfw.outcome import Outcome, Retry
 
 
-class Pending(msgspec.Struct, frozen=True, gc=False):
+class PendingStep(msgspec.Struct, frozen=True, gc=False):
     """A step that the relay has to take before it may acknowledge a row."""
 
 
-class Send(Pending, frozen=True):
+class SendStep(PendingStep, frozen=True):
     """This relay publishes the row."""
 
 
-class Move(Pending, frozen=True):
+class MoveStep(PendingStep, frozen=True):
     """The row is appended to another queue of the store."""
 
     queue: str
 
 
-HERE: Final = Send()
-Fate: TypeAlias = Pending | Outcome | None
-"""A pending step, or the row's result. As from any handler, None acknowledges it."""
+SEND_HERE: Final = SendStep()
+RelayResult: TypeAlias = PendingStep | Outcome | None
+"""A pending step, or the row's outcome. As from any handler, None acknowledges the row."""
 
 
-def outcomes_after_success(fates: Sequence[Fate]) -> list[Outcome | None]:
-    """Acknowledge the rows with a step, because all steps were taken."""
-    return [None if isinstance(fate, Pending) else fate for fate in fates]
+def outcomes_after_success(results: Sequence[RelayResult]) -> list[Outcome | None]:
+    """Return the outcomes of a batch whose steps were all taken. The rows with a step are acknowledged."""
+    return [None if isinstance(result, PendingStep) else result for result in results]
 
 
-def outcomes_after_failure(fates: Sequence[Fate]) -> list[Outcome | None]:
-    """Retry the rows with a step. The others keep their results, so a published row is not sent again."""
-    return [Retry() if isinstance(fate, Pending) else fate for fate in fates]
+def outcomes_after_failure(results: Sequence[RelayResult]) -> list[Outcome | None]:
+    """Return the outcomes of a batch that has failed. The rows with a step are retried.
+
+    The others keep their outcomes, so a published row is not sent again.
+    """
+    return [Retry() if isinstance(result, PendingStep) else result for result in results]

@@ -1,4 +1,4 @@
-"""Counts held rows, without reading all of them for each new one.
+"""Counts the outbox rows that wait in held queues after a refusal, without reading all of them for each new one.
 
 The count follows the rows with higher ids than before, and those that this relay removes. That misses late commits and
 the removals of others. So all rows are counted again after enough changes, or enough time, to be worth the reading.
@@ -13,61 +13,68 @@ from typing import Final
 
 from streamfw.contracts.store.relays import HeldRows
 
-_PER_CHANGE: Final = 10  # rows that may be read for each new row
-_PER_SECOND: Final = 500  # rows that may be read while others remove rows
-_OLDEST: Final = 600.0  # seconds for which a count is trusted
+_READS_PER_NEW_ROW: Final = 10  # rows that may be read for each new row
+_READS_PER_SECOND: Final = 500  # rows that may be read per second while other relays remove rows
+_MAX_COUNT_AGE_SECONDS: Final = 600.0  # for which a full count is trusted
 
 
-class HeldCount:
-    """The rows in the held queues of one relay."""
+class HeldRowCounter:
+    """The approximate number of rows in the held queues of one relay, as `total`."""
 
     def __init__(self, store: HeldRows) -> None:
         self._store = store
-        self._counts: Counter[str] = Counter()
-        self._newest = 0
-        self._added = 0
+        self._counts: Counter[str] = Counter()  # by queue
+        self._newest_id = 0
+        self._added_since_full_count = 0
         self.total = 0
         self._counted_at = 0.0
         self._is_outdated = False
 
-    def outdate(self) -> None:
-        """Note that something else than this relay has removed rows."""
+    def mark_outdated(self) -> None:
+        """Record that something other than this relay has removed rows."""
         self._is_outdated = True
 
-    def removed(self, queue: str, row_id: int) -> None:
-        """Note a row that this relay has removed."""
-        if row_id <= self._newest and self._counts[queue]:
+    def record_removal(self, queue: str, row_id: int) -> None:
+        """Subtract a row that this relay has removed, if it was counted."""
+        if row_id <= self._newest_id and self._counts[queue]:
             self._counts[queue] -= 1
             self.total -= 1
 
     async def update(self, queues: Sequence[str]) -> dict[str, int]:
         """Count the rows of the queues that have some. Return the id of the newest row for those that have grown."""
-        known = self._newest
+        previous_newest_id = self._newest_id
         self._counts = Counter({queue: self._counts[queue] for queue in queues})
-        found = await self._add(queues, known) if queues else ()
-        if queues and not found and self._is_worth_counting():
-            found = await self._add(queues, 0)
+        counted = await self._count_after(queues, previous_newest_id) if queues else ()
+        if queues and not counted and self._is_full_count_due():
+            counted = await self._count_after(queues, 0)
         self.total = self._counts.total()
-        return {queue: newest for queue, _, newest in found if newest > known}
+        return {queue: newest_id for queue, _, newest_id in counted if newest_id > previous_newest_id}
 
-    async def _add(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
-        """Count the rows with ids above `after`. With 0, that replaces the counts."""
-        found = await self._store.counted(queues, after)
-        counts = Counter({queue: count for queue, count, _ in found})
-        if after:
+    async def _count_after(self, queues: Sequence[str], after_id: int) -> Sequence[tuple[str, int, int]]:
+        """Count the rows with ids above `after_id`. With 0, that replaces the counts.
+
+        Return the name, the count and the newest id of each queue that has such rows.
+        """
+        counted = await self._store.counted(queues, after_id)
+        counts = Counter({queue: count for queue, count, _ in counted})
+        if after_id:
             self._counts.update(counts)
-            self._added += counts.total()
+            self._added_since_full_count += counts.total()
         else:
             self._counts = counts
-            self._added = 0
+            self._added_since_full_count = 0
             self._counted_at = time.monotonic()
             self._is_outdated = False
-        self._newest = max([self._newest, *(newest for _, _, newest in found)])
-        return found
+        self._newest_id = max([self._newest_id, *(newest_id for _, _, newest_id in counted)])
+        return counted
 
-    def _is_worth_counting(self) -> bool:
+    def _is_full_count_due(self) -> bool:
         total = self._counts.total()
         age = time.monotonic() - self._counted_at
-        if self._is_outdated and age * _PER_SECOND >= total:
+        if self._is_outdated and age * _READS_PER_SECOND >= total:
             return True
-        return self._added * _PER_CHANGE >= total or age >= _OLDEST or 0 in self._counts.values()
+        return (
+            self._added_since_full_count * _READS_PER_NEW_ROW >= total
+            or age >= _MAX_COUNT_AGE_SECONDS
+            or 0 in self._counts.values()
+        )

@@ -9,40 +9,43 @@ from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerError
 
 from .outbox import queue_of
-from .sharing import Sharing
+from .sharing import RowRouter
 
-LOOK_EVERY = 15.0  # seconds
+POLL_SECONDS = 15.0
 
 
-class Leftovers(Component):
-    """Such an app has no relay that would notice them. The last relay of its former deployment may end at any time."""
+class LeftoverMonitor(Component):
+    """Polls the outbox for rows that no running relay takes, and fails health if they may be this app's.
+
+    Such an app has no relay that would notice them. The last relay of its former deployment may stop at any time.
+    """
 
     name = "outbox"
 
     def __init__(self, app: str) -> None:
         self._app = app
         self._stopped = Signal()
-        self._sharing: Sharing | None = None
+        self._router: RowRouter | None = None
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`."""
-        self._sharing = Sharing(app.connection("default"), queue_of("default"), KnownRelay(self._app, "", alive=False))
-        await self._look()
+        """Check the outbox once, as a relay that does not run, and so takes over no rows."""
+        self._router = RowRouter(app.connection("default"), queue_of("default"), KnownRelay(self._app, "", alive=False))
+        await self._check_outbox()
 
     async def run(self) -> None:
-        """See `Component.run`."""
-        while self._sharing is not None and not self.stopping:
-            await self._stopped.wait_for(LOOK_EVERY)
+        """Check the outbox at intervals, until `stop` or a lasting error of the store."""
+        while self._router is not None and not self.stopping:
+            await self._stopped.wait_for(POLL_SECONDS)
             if not self.stopping:
-                await self._look()
+                await self._check_outbox()
 
-    async def _look(self) -> None:
-        assert self._sharing is not None
+    async def _check_outbox(self) -> None:
+        assert self._router is not None
         try:
-            await self._sharing.adopt()
+            await self._router.adopt()
         except BrokerError as error:
-            if not error.transient:  # a role that may only publish cannot look
-                self._sharing = None
+            if not error.transient:  # a database role that may only publish cannot read these tables
+                self._router = None
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -50,5 +53,5 @@ class Leftovers(Component):
 
     def health(self) -> Health:
         """Unhealthy while rows that may be of this app have no relay."""
-        stranded = None if self._sharing is None else self._sharing.stranded
-        return Health(stranded is None, stranded or "")
+        report = None if self._router is None else self._router.stranded_report
+        return Health(report is None, report or "")

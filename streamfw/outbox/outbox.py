@@ -1,4 +1,4 @@
-"""The outbox of an app.
+"""The options of an app's outbox, and the conversion between messages and its rows.
 
 Theory of operation
     A message that is published in a database transaction, to a broker without a part in it, becomes a row of that
@@ -7,7 +7,8 @@ Theory of operation
 
         handler, in a transaction --publish--> outbox.events (Postgres) --relay--> events (Kafka)
 
-    See `relay` for the second step, and `ownership` for several apps on one store.
+    A *relay* is the subscriber that forwards the rows. See `relay` for the second step, and `ownership` for several
+    apps on one store.
 """
 
 from __future__ import annotations
@@ -22,38 +23,50 @@ import msgspec
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.store.naming import APP_STORE
-from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX
+from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError, Rejected
 from streamfw.inbox.publishes import new_stamp
-from streamfw.message import DUE, NO_HEADERS, SEND, STAMP, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
-from streamfw.observe.outbox_queues import NAME_HEADER, name_of
+from streamfw.message import (
+    DUE,
+    NO_HEADERS,
+    SEND_HEADER,
+    STAMP_HEADER,
+    TOMBSTONE,
+    Headers,
+    Message,
+    Outgoing,
+    Unique,
+    with_due,
+)
+from streamfw.observe.outbox_queues import NAME_HEADER, destination_of
 from streamfw.outcome import Backoff
-from streamfw.util.conversions import set_values
+from streamfw.util.conversions import unwrap_enum_fields
 
 from .ownership import Origin
 from .store import OutboxSlots
 
 __all__ = [
-    "LATE",
-    "SORTED",
+    "KEEP_AGE_AFTER_SECONDS",
+    "SORTED_HEADER",
     "Outbox",
-    "aged",
     "common_source",
-    "name_of",
+    "destination_of",
+    "is_waiting_row",
     "origin_of",
     "published_at",
     "queue_of",
-    "restored",
+    "restore_message",
     "row_of",
     "slot_options",
-    "waits",
+    "with_age",
 ]
 
-_MORE: Final = "streamfw-outbox-options"
-SORTED: Final = "streamfw-outbox-sorted"  # see `sharing`
-LATE: Final = 5.0  # seconds in the outbox, after which a message takes its age along
+_OPTIONS_HEADER: Final = "streamfw-outbox-options"
+# On a row without a known relay: the group that has routed it; see `routing`.
+SORTED_HEADER: Final = "streamfw-outbox-sorted"
+KEEP_AGE_AFTER_SECONDS: Final = 5.0  # in the outbox, after which a message takes its age along
 Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
@@ -98,7 +111,7 @@ class Outbox(msgspec.Struct, frozen=True):
     max_stall: float | None = None
 
     def __post_init__(self) -> None:
-        set_values(self, "store", "group", "slot", "publication")
+        unwrap_enum_fields(self, "store", "group", "slot", "publication")
 
 
 def slot_options(outbox: Outbox) -> dict[str, object]:
@@ -117,10 +130,15 @@ def common_source(outbox: Outbox, store: Broker, broker: str) -> object:
     return OutboxSources.of(store).emitted_source(queue)
 
 
-class _Options(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a row's message had beside its body, key and headers. `at`: when a delayed one was published. `id`: the
-    message's, if the row has another. Earlier releases ignore fields that they do not know. That is why `stamp` is no
-    header of the row: their relays would offer that header to a service's table that has no column for headers."""
+class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The attributes of a row's message other than its body, key and headers. They are stored as JSON in a header.
+
+    - `at`: when a delayed message was published.
+    - `id`: the message's id, if the row has another.
+
+    Earlier releases ignore fields that they do not know. That is why `stamp` is no header of the row: their relays
+    would offer that header to a service's table that has no column for headers.
+    """
 
     delay: float = 0.0
     priority: int = 0
@@ -136,41 +154,41 @@ class _Options(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @lru_cache(maxsize=256)
-def _options(header: bytes | None) -> _Options:
-    return _Options() if header is None else msgspec.json.decode(header, type=_Options)
+def _decode_options(header: bytes | None) -> _RowOptions:
+    return _RowOptions() if header is None else msgspec.json.decode(header, type=_RowOptions)
 
 
 @lru_cache(maxsize=256)
-def _usual(origin: Origin | None) -> bytes:
-    return msgspec.json.encode(_Options(origin=origin))
+def _encode_default_options(origin: Origin | None) -> bytes:
+    return msgspec.json.encode(_RowOptions(origin=origin))
 
 
 def origin_of(row: Message) -> Origin | None:
     """Return the origin of a row. None for a row of an earlier release, and for a malformed one."""
     try:
-        return _options(row.headers.raw(_MORE)).origin
+        return _decode_options(row.headers.raw(_OPTIONS_HEADER)).origin
     except msgspec.DecodeError:
         return None
 
 
 def published_at(row: Message | Outgoing) -> float:
     """Return the time from which the delay of a row's message runs."""
-    return _options(row.headers.raw(_MORE)).at or (row.timestamp if isinstance(row, Message) else 0.0)
+    return _decode_options(row.headers.raw(_OPTIONS_HEADER)).at or (row.timestamp if isinstance(row, Message) else 0.0)
 
 
-def aged(headers: Headers, row: Message, now: float) -> Headers:
+def with_age(headers: Headers, row: Message, now: float) -> Headers:
     """Return `headers` with the time of a row that has waited long, so that its message keeps its age."""
-    if not 0 < row.timestamp < now - LATE or DUE in headers:
+    if not 0 < row.timestamp < now - KEEP_AGE_AFTER_SECONDS or DUE in headers:
         return headers
     with suppress(msgspec.DecodeError):
-        if not _options(row.headers.raw(_MORE)).delay:
+        if not _decode_options(row.headers.raw(_OPTIONS_HEADER)).delay:
             return with_due(headers, row.timestamp - now)
     return headers
 
 
-def waits(row: Outgoing) -> bool:
-    """Return whether a published message is the row of a delayed or unique one; see `waiting`."""
-    return row.name.startswith(queue_of("")) and _options(row.headers.raw(_MORE)).id is not None
+def is_waiting_row(row: Outgoing) -> bool:
+    """Return whether a published message is the row of a delayed or unique one; see `waiting_messages`."""
+    return row.name.startswith(queue_of("")) and _decode_options(row.headers.raw(_OPTIONS_HEADER)).id is not None
 
 
 @lru_cache(maxsize=256)
@@ -182,39 +200,46 @@ def queue_of(broker: str) -> str:
 def row_of(
     message: Outgoing, broker: str, origin: Origin | None = None, waiting: bool = False, stamped: bool = False
 ) -> Outgoing:
-    """Return the message for the store. `waiting`: the row gets its delay and its unique key; see `waiting`. Otherwise
-    raises `Rejected` for a unique one, whose answer only the broker knows. `stamped`: the broker may be a database,
-    whose transactional handlers recognise a copy by its stamp."""
+    """Return the outbox row for a message.
+
+    - `waiting`: the row is to get the delay and the unique key; see `waiting_messages`. Otherwise a unique message
+      raises `Rejected`, because only the broker knows whether it is a duplicate.
+    - `stamped`: the broker may be a database, whose transactional handlers recognise a copy by its stamp.
+    """
     if message.unique is not None and not waiting:
-        why = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"
-        raise Rejected(why, name=message.name, message_id=message.message_id)
+        reason = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"
+        raise Rejected(reason, name=message.name, message_id=message.message_id)
     tombstone = message.body is TOMBSTONE
     delay = 0.0 if waiting else message.delay
     may_lack_reader = not message.kept or message.is_reply or message.allow_unroutable
     if stamped or waiting or delay or message.priority or tombstone or may_lack_reader:
-        at = time.time() if delay else 0.0
-        identity = message.message_id if waiting else None
+        delay_starts_at = time.time() if delay else 0.0
+        original_id = message.message_id if waiting else None
         unique = None if message.unique is None else (message.unique.key, message.unique.if_waiting == "replace")
         stamp = new_stamp() if stamped else ""
         options = msgspec.json.encode(
-            _Options(
+            _RowOptions(
                 delay,
                 message.priority,
                 tombstone,
                 message.kept,
-                at,
+                delay_starts_at,
                 origin,
-                identity,
+                original_id,
                 unique,
                 # A relay of 0.6 sends only replies to a subject of NATS that has no stream.
-                message.is_reply or message.name[PREFIX] == BROADCAST_PREFIX,
+                message.is_reply or message.name[PREFIX_SLICE] == BROADCAST_PREFIX,
                 stamp,
                 message.allow_unroutable,
             )
         )
     else:
-        options = _usual(origin)
-    pairs = (*message.headers.pairs, (NAME_HEADER, message.name.encode("utf-8", "surrogateescape")), (_MORE, options))
+        options = _encode_default_options(origin)
+    pairs = (
+        *message.headers.pairs,
+        (NAME_HEADER, message.name.encode("utf-8", "surrogateescape")),
+        (_OPTIONS_HEADER, options),
+    )
     return Outgoing(
         name=queue_of(broker),
         body=b"" if tombstone else message.body,
@@ -226,27 +251,28 @@ def row_of(
 
 
 @lru_cache(maxsize=16)  # most rows have the same headers as one before them
-def _restored_headers(stored: tuple[tuple[str, bytes | None], ...]) -> tuple[str, Headers, _Options]:
+def _split_headers(stored: tuple[tuple[str, bytes | None], ...]) -> tuple[str, Headers, _RowOptions]:
+    """Return the name, the headers and the options of a message, from the headers of its row."""
     name = None
-    more = None
+    raw_options = None
     pairs: list[tuple[str, bytes | None]] = []
     for pair in stored:
         if pair[0] == NAME_HEADER:
             name = pair[1]
-        elif pair[0] == _MORE:
-            more = pair[1]
-        elif pair[0] != SORTED:
+        elif pair[0] == _OPTIONS_HEADER:
+            raw_options = pair[1]
+        elif pair[0] != SORTED_HEADER:
             pairs.append(pair)
     if not name:
         raise ValueError(f"header {NAME_HEADER} is missing, so nobody knows where this message belongs")
-    return name.decode(), Headers.of(tuple(pairs)) if pairs else NO_HEADERS, _options(more)
+    return name.decode(), Headers.of(tuple(pairs)) if pairs else NO_HEADERS, _decode_options(raw_options)
 
 
-def restored(row: Message | Outgoing) -> Outgoing:
-    """Return the message of a row, with its whole delay. Raises `ValueError` if it is none."""
-    name, headers, options = _restored_headers(row.headers.pairs)
+def restore_message(row: Message | Outgoing) -> Outgoing:
+    """Return the message of a row, with its whole delay. Raises `ValueError` if it is no row of an outbox."""
+    name, headers, options = _split_headers(row.headers.pairs)
     if options.stamp:
-        headers = headers.merged({STAMP: options.stamp, SEND: new_stamp()})
+        headers = headers.merged({STAMP_HEADER: options.stamp, SEND_HEADER: new_stamp()})
     return Outgoing(
         name=name,
         body=TOMBSTONE if options.tombstone else row.body,

@@ -1,4 +1,8 @@
-"""Keeps repeated sends from flooding the other groups of a full queue."""
+"""Keeps the repeated sends of `Tracked` from flooding the other groups of a full queue.
+
+A name can lead to several queues, one for each group. If one is full, the broker refuses the publish, although the
+others have accepted it.
+"""
 
 from __future__ import annotations
 
@@ -8,57 +12,59 @@ from collections.abc import Awaitable, Callable, Sequence
 from streamfw.errors import PublishError
 from streamfw.message import Message, Outgoing
 
-from .held_names import is_full
+from .held_names import is_queue_full
 
 _Rows = Sequence[Message | Outgoing]
-_Answers = Sequence[PublishError | None]
+_Errors = Sequence[PublishError | None]
 
 
-class Probes:
-    """Remembers the names with a full queue, each for `remember` seconds.
+class FullQueueThrottle:
+    """Remembers the names with a full queue, each for `remember_seconds` seconds.
 
     Each try of such a name leaves a copy in its other queues. So its repeated messages go in calls of 1, 2, 4 and so
-    on, until one is refused. The others get that answer without a try. A row that is a `Message` is repeated.
+    on, until one is refused. The others get that error without a try. A row that is a `Message` was read from the
+    store, and so is a repetition.
     """
 
-    def __init__(self, remember: float) -> None:
-        self._remember = remember
-        self._full: dict[str, float] = {}  # with the time until which that counts
+    def __init__(self, remember_seconds: float) -> None:
+        self._remember_seconds = remember_seconds
+        self._full_until: dict[str, float] = {}  # by name
 
     async def send(
         self,
         rows: _Rows,
         messages: Sequence[Outgoing],
-        send: Callable[[_Rows, Sequence[Outgoing]], Awaitable[_Answers]],
-    ) -> _Answers:
-        """Send the messages of these rows, and return one answer for each."""
-        answers: list[PublishError | None] = [None] * len(rows)
+        send: Callable[[_Rows, Sequence[Outgoing]], Awaitable[_Errors]],
+    ) -> _Errors:
+        """Send the messages of these rows, and return an error or None for each."""
+        errors: list[PublishError | None] = [None] * len(rows)
 
-        async def call(places: Sequence[int]) -> PublishError | None:
-            told = await send([rows[place] for place in places], [messages[place] for place in places])
-            for place, answer in zip(places, told, strict=True):
-                answers[place] = answer
-                if is_full(answer):
-                    self._full[messages[place].name] = time.monotonic() + self._remember
-            return next(filter(is_full, told), None)
+        async def send_some(indexes: Sequence[int]) -> PublishError | None:
+            """Send the messages at these indexes, and store their errors. Return the first error of a full queue."""
+            results = await send([rows[index] for index in indexes], [messages[index] for index in indexes])
+            for index, error in zip(indexes, results, strict=True):
+                errors[index] = error
+                if is_queue_full(error):
+                    self._full_until[messages[index].name] = time.monotonic() + self._remember_seconds
+            return next(filter(is_queue_full, results), None)
 
         now = time.monotonic()
-        self._full = {name: until for name, until in self._full.items() if until > now}
-        usual: list[int] = []
-        careful: dict[str, list[int]] = {}
-        for place, message in enumerate(messages):
-            if message.name in self._full and isinstance(rows[place], Message):
-                careful.setdefault(message.name, []).append(place)
+        self._full_until = {name: until for name, until in self._full_until.items() if until > now}
+        unthrottled: list[int] = []
+        throttled_by_name: dict[str, list[int]] = {}
+        for index, message in enumerate(messages):
+            if message.name in self._full_until and isinstance(rows[index], Message):
+                throttled_by_name.setdefault(message.name, []).append(index)
             else:
-                usual.append(place)
-        for places in careful.values():
+                unthrottled.append(index)
+        for indexes in throttled_by_name.values():
             sent = 0
             refusal = None
-            while sent < len(places) and refusal is None:
-                refusal = await call(places[sent : 2 * sent + 1])
+            while sent < len(indexes) and refusal is None:
+                refusal = await send_some(indexes[sent : 2 * sent + 1])
                 sent = 2 * sent + 1
-            for place in places[sent:]:
-                answers[place] = refusal
-        if usual:
-            await call(usual)
-        return answers
+            for index in indexes[sent:]:
+                errors[index] = refusal
+        if unthrottled:
+            await send_some(unthrottled)
+        return errors

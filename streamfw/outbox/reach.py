@@ -1,19 +1,20 @@
-"""Makes a relay that cannot reach its broker leave its keys to a relay that can.
+"""Makes a relay of the outbox that cannot reach its broker leave its keys to a relay that can.
 
 Theory of operation
-    Each relay that has no sign of an outage renews a *beat* in the store: a turn whose token all of them share. A relay
-    that is cut off ends that beat. If it finds the beat again at a later look, another relay has renewed it. Then this
-    relay *stands back*: its calls end, and its subscribers close their sources, which releases their keys.
+    Each relay that has no sign of an outage renews a *heartbeat* in the store: a lease (`HeldRows.take_turn`) whose
+    token all of them share. A relay that is cut off ends that heartbeat. If it finds the heartbeat again at a later
+    poll, another relay has renewed it. Then this relay goes into *standby*: its calls end, and its subscribers close
+    their sources, which releases their keys.
 
-    It returns when its broker answers a check, or when the beat is gone. So a single relay never stands back, and
-    neither do relays that are all cut off. A broker may pass the check and still take no messages from this process.
-    Then the relay rests first, twice as long each time.
+    It returns when its broker passes a health check, or when the heartbeat is gone. So a single relay never goes into
+    standby, and neither do relays that are all cut off. A broker may pass the check and still take no messages from
+    this process. Then the relay waits for a cooldown first, twice as long each time.
 
     The subscriber of the write-ahead log goes on, because the server would keep its log if no relay read it. That
     subscriber moves its rows into a table meanwhile.
 
-A publish that hangs when its relay stands back may arrive twice, and after later messages. A relay that reaches some
-servers of a cluster is not cut off, and keeps all its keys.
+A publish that hangs when its relay goes into standby may arrive twice, and after later messages. A relay that reaches
+some servers of a cluster is not cut off, and keeps all its keys.
 """
 
 from __future__ import annotations
@@ -30,18 +31,21 @@ from streamfw.contracts.store.relays import HeldRows
 from streamfw.errors import BrokerError, OutcomeUnknown, PublishError, Unavailable
 from streamfw.message import Outgoing
 
-from .sharing import Sharing
+from .sharing import RowRouter
 
 logger = logging.getLogger("streamfw")
-_BEAT: Final = 2  # the token; those of real turns are odd
-_ASKING: Final = 4  # a token that only finds out whether there is a beat
-_LOOKS: Final = 3  # for which a beat or a failed call counts
-_MOST_DOUBLINGS: Final = 5
-_Answers = Sequence[PublishError | None]
+_HEARTBEAT_TOKEN: Final = 2  # the tokens of the turns at held queues are odd
+_PROBE_TOKEN: Final = 4  # only finds out whether there is a heartbeat
+_VALID_FOR_POLLS: Final = 3  # for how many polls a heartbeat or a failed call counts
+_MAX_COOLDOWN_DOUBLINGS: Final = 5
+_Errors = Sequence[PublishError | None]
 
 
-class Subscribers(Protocol):
-    """The subscribers of a running app, by their handlers. An operator's pause of one stays as it is."""
+class SubscriberControl(Protocol):
+    """Lets a relay close and reopen subscribers of the running app, which it names by their handlers.
+
+    An operator's pause of a subscriber stays as it is.
+    """
 
     async def set_aside(self, handler: Callable[..., object]) -> None: ...
 
@@ -52,117 +56,125 @@ class Subscribers(Protocol):
     def note_reached(self, broker: str) -> None: ...
 
 
-def is_outage(answer: object) -> bool:
-    """Return whether an answer may mean that the broker was not reached."""
-    return isinstance(answer, Unavailable | OutcomeUnknown)
+def is_outage(result: object) -> bool:
+    """Return whether the result of a publish may mean that the broker was not reached."""
+    return isinstance(result, Unavailable | OutcomeUnknown)
 
 
-class Reach:
-    """Watches the calls of one relay. `every`: the seconds between two looks.
+class RelayFailover:
+    """Watches the calls of one relay, and decides when it is in standby. `interval`: the seconds between two polls."""
 
-    `reason`: why the relay stands back, or None.
-    """
-
-    def __init__(self, task: str, connection: Callable[[], Connection], every: float) -> None:
-        self._task = task
+    def __init__(self, activity: str, connection: Callable[[], Connection], interval: float) -> None:
+        self._activity = activity
         self._connection = connection
-        self._every = every
-        self._calls: dict[asyncio.Timeout, float] = {}  # with their beginnings
-        self._answered_at = 0.0
-        self._failed_at = 0.0
-        self._rests_until = 0.0
-        self._error = ""
-        self._relapses = 0
-        self._beats = False
-        self.reason: str | None = None
+        self._interval = interval
+        self._running_calls: dict[asyncio.Timeout, float] = {}  # the means to end each call, with the time of its start
+        self._answered_at = 0.0  # when a call last reached the broker
+        self._failed_at = 0.0  # when a call last failed to reach it, or 0 if it has answered since
+        self._cooldown_until = 0.0
+        self._last_error = ""
+        self._standby_count = 0  # standbys since a call last reached the broker
+        self._has_heartbeat = False  # whether this relay renews the heartbeat
+        self.standby_reason: str | None = None  # None unless the relay is in standby
 
-    async def call(self, messages: Sequence[Outgoing], send: Callable[[], Awaitable[_Answers]]) -> _Answers:
-        """Return the answers of `send`, unless the relay stands back."""
-        if self.reason is not None:
-            return [Unavailable(self._error, name=one.name, message_id=one.message_id) for one in messages]
-        bound = asyncio.timeout(None)
+    async def call(self, messages: Sequence[Outgoing], send: Callable[[], Awaitable[_Errors]]) -> _Errors:
+        """Return the errors of `send`, one per message. A standby refuses the call, or ends it if it is running."""
+        if self.standby_reason is not None:
+            return [
+                Unavailable(self._last_error, name=message.name, message_id=message.message_id) for message in messages
+            ]
+        timeout = asyncio.timeout(None)
         try:
-            async with bound:
-                self._calls[bound] = time.monotonic()
-                answers = await send()
+            async with timeout:
+                self._running_calls[timeout] = time.monotonic()
+                errors = await send()
         except TimeoutError:
-            if not bound.expired():
+            if not timeout.expired():
                 raise
-            return [OutcomeUnknown(self._error, name=one.name, message_id=one.message_id) for one in messages]
+            return [
+                OutcomeUnknown(self._last_error, name=message.name, message_id=message.message_id)
+                for message in messages
+            ]
         finally:
-            self._calls.pop(bound, None)
-        if all(map(is_outage, answers)):
+            self._running_calls.pop(timeout, None)
+        if all(map(is_outage, errors)):
             self._failed_at = time.monotonic()
-            self._error = str(answers[0])
+            self._last_error = str(errors[0])
         else:
             self._answered_at = time.monotonic()
             self._failed_at = 0.0
-            self._relapses = 0
-        return answers
+            self._standby_count = 0
+        return errors
 
-    async def look(self, sharing: Sharing, turns: HeldRows, is_paused: bool) -> None:
-        """Renew or end the beat, and set `reason`. Raises `BrokerError` if the store fails."""
-        if self.reason is not None:
-            await self._consider_return(sharing, turns)
+    async def poll(self, router: RowRouter, turns: HeldRows, is_paused: bool) -> None:
+        """Renew or end the heartbeat, and set `standby_reason`. Raises `BrokerError` if the store fails."""
+        if self.standby_reason is not None:
+            await self._leave_standby_if_due(router, turns)
         elif not is_paused and not await self._is_cut_off():
-            self._beats = True
-            await turns.take_turn(_beat_of(sharing.queue), _BEAT, _LOOKS * self._every)
-        elif self._beats:
-            await turns.take_turn(_beat_of(sharing.queue), _BEAT, 0.0)
-            self._beats = False
-        elif not is_paused and (able := await _able(sharing, turns)):
-            await sharing.leave_to(able[0])
-            self._stand_back()
+            self._has_heartbeat = True
+            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, _VALID_FOR_POLLS * self._interval)
+        elif self._has_heartbeat:
+            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, 0.0)
+            self._has_heartbeat = False
+        elif not is_paused and (reachable_queues := await _queues_with_heartbeat(router, turns)):
+            await router.use_substitute(reachable_queues[0])
+            self._enter_standby()
 
     async def _is_cut_off(self) -> bool:
-        """A call may also be long because it has many rows of one key, so only the check tells that it hangs."""
+        """Return whether a call has failed lately, or one hangs and the broker fails its check.
+
+        A call may also be long because it has many rows of one key, so only the check shows that it hangs.
+        """
         now = time.monotonic()
-        if self._failed_at and now < self._failed_at + _LOOKS * self._every:
+        if self._failed_at and now < self._failed_at + _VALID_FOR_POLLS * self._interval:
             return True
-        silent_since = max(self._answered_at, min(self._calls.values(), default=now))
-        if not self._failed_at and now < silent_since + self._every / 2:
+        waiting_since = max(self._answered_at, min(self._running_calls.values(), default=now))
+        if not self._failed_at and now < waiting_since + self._interval / 2:
             return False
-        if await self._answers():
+        if await self._passes_check():
             self._failed_at = 0.0
             return False
         return self._answered_at < now
 
-    async def _answers(self) -> bool:
+    async def _passes_check(self) -> bool:
         """Return whether the broker passes its check."""
         try:
-            async with asyncio.timeout(self._every / 2):
+            async with asyncio.timeout(self._interval / 2):
                 health = await self._connection().check()
         except (BrokerError, TimeoutError) as error:
-            self._error = str(error) or "the broker does not answer"
+            self._last_error = str(error) or "the broker does not answer"
             return False
         if not health.ok:
-            self._error = health.detail
+            self._last_error = health.detail
         return health.ok
 
-    def _stand_back(self) -> None:
-        self._relapses = min(self._relapses + 1, _MOST_DOUBLINGS)
-        self._rests_until = time.monotonic() + self._every * 2**self._relapses
-        self.reason = f"{self._task} failed: {self._error}; this process leaves the messages to other relays"
-        logger.warning("%s until it reaches the broker", self.reason)
-        for bound in self._calls:
+    def _enter_standby(self) -> None:
+        self._standby_count = min(self._standby_count + 1, _MAX_COOLDOWN_DOUBLINGS)
+        self._cooldown_until = time.monotonic() + self._interval * 2**self._standby_count
+        self.standby_reason = (
+            f"{self._activity} failed: {self._last_error}; this process leaves the messages to other relays"
+        )
+        logger.warning("%s until it reaches the broker", self.standby_reason)
+        for timeout in self._running_calls:
             with suppress(RuntimeError):  # it is ending already
-                bound.reschedule(0)
+                timeout.reschedule(0)
 
-    async def _consider_return(self, sharing: Sharing, turns: HeldRows) -> None:
-        if not (answers := await self._answers()):
-            self._rests_until = 0.0  # the check sees this fault
-        if answers and time.monotonic() >= self._rests_until:
+    async def _leave_standby_if_due(self, router: RowRouter, turns: HeldRows) -> None:
+        """Leave standby if the broker is back and the cooldown is over, or if no other relay reaches the broker."""
+        if not (is_reachable := await self._passes_check()):
+            self._cooldown_until = 0.0  # no cooldown is needed, because the check sees this fault
+        if is_reachable and time.monotonic() >= self._cooldown_until:
             self._failed_at = 0.0
-            self.reason = None
-            sharing.stand_in = None
-            logger.info("%s: the broker answers, so this process takes part again", self._task)
-        elif able := await _able(sharing, turns):
-            await sharing.leave_to(able[0])
+            self.standby_reason = None
+            router.substitute_queue = None
+            logger.info("%s: the broker answers, so this process takes part again", self._activity)
+        elif reachable_queues := await _queues_with_heartbeat(router, turns):
+            await router.use_substitute(reachable_queues[0])
         else:
             self._failed_at = time.monotonic()
-            self.reason = None
-            sharing.stand_in = None
-            logger.info("%s: no other relay reaches the broker, so this process takes part again", self._task)
+            self.standby_reason = None
+            router.substitute_queue = None
+            logger.info("%s: no other relay reaches the broker, so this process takes part again", self._activity)
 
     @property
     def has_failed(self) -> bool:
@@ -170,10 +182,14 @@ class Reach:
         return bool(self._failed_at)
 
 
-def _beat_of(queue: str) -> str:
+def _heartbeat_name(queue: str) -> str:
     return f"{queue} beat"
 
 
-async def _able(sharing: Sharing, turns: HeldRows) -> list[str]:
-    """Return the queues of the targets whose relays have a beat, and send the messages of this relay."""
-    return [queue for queue in sharing.stand_ins() if not await turns.take_turn(_beat_of(queue), _ASKING, 0.0)]
+async def _queues_with_heartbeat(router: RowRouter, turns: HeldRows) -> list[str]:
+    """Return the queues of the targets whose relays have a heartbeat, and may send the messages of this relay."""
+    return [
+        queue
+        for queue in router.possible_substitutes()
+        if not await turns.take_turn(_heartbeat_name(queue), _PROBE_TOKEN, 0.0)
+    ]

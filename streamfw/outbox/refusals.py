@@ -1,4 +1,7 @@
-"""Health and a bounded log for stored messages that a broker does not accept."""
+"""Reports to health, and to a bounded log, the stored messages that a broker does not accept.
+
+The relay of an outbox and `Tracked` use it.
+"""
 
 from __future__ import annotations
 
@@ -11,47 +14,52 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import PublishError
 from streamfw.message import Message, Outgoing
 
-PATIENCE = 5.0  # seconds without an accepted message until waiting ones are unhealthy
-_SAMPLE: Final = 1000  # refused messages that are followed
-_SLOW: Final = 40.0  # seconds that a failing publish may take
+UNHEALTHY_AFTER_SECONDS = 5.0  # without an accepted message, while refused ones wait
+_MAX_FOLLOWED_MESSAGES: Final = 1000
+_MAX_PUBLISH_SECONDS: Final = 40.0  # that a failing publish may take
 
 
-class Refusals:
+class RefusalTracker:
     """Follows refused messages until they are accepted, or are no longer tried in this process."""
 
-    def __init__(self, task: str) -> None:
-        self._trouble = Trouble(logging.getLogger("streamfw"), task)
-        self._refused: dict[tuple[str, str], float] = {}  # with the time by which the next try is over
-        self._until = 0.0
-        self._moved = 0.0
+    def __init__(self, activity: str) -> None:
+        self._trouble = Trouble(logging.getLogger("streamfw"), activity)
+        # By name and message id: the time by which the next try is over.
+        self._refused: dict[tuple[str, str], float] = {}
+        self._retries_over_at = 0.0  # the latest of those times
+        self._progress_at = 0.0  # when a message was last accepted, or else when the refusals began
 
-    def note(
-        self, messages: Sequence[Message | Outgoing], answers: Sequence[PublishError | None], pause: float
+    def record(
+        self, messages: Sequence[Message | Outgoing], errors: Sequence[PublishError | None], retry_seconds: float
     ) -> None:
-        """Record a broker's answers. Refused messages are tried again within `pause` seconds."""
+        """Record the results of a publish. Refused messages are tried again within `retry_seconds`."""
         now = time.monotonic()
-        if now > self._until or None in answers:
-            self._moved = now
-        if not self._refused and not any(answers):
+        if now > self._retries_over_at or None in errors:
+            self._progress_at = now
+        if not self._refused and not any(errors):
             return
         refused = {key: until for key, until in self._refused.items() if until > now}
-        for message, answer in zip(messages, answers, strict=True):
+        for message, error in zip(messages, errors, strict=True):
             refused.pop((message.name, message.message_id), None)
-            if answer is not None and len(refused) < _SAMPLE:
-                refused[message.name, message.message_id] = now + pause + _SLOW
+            if error is not None and len(refused) < _MAX_FOLLOWED_MESSAGES:
+                refused[message.name, message.message_id] = now + retry_seconds + _MAX_PUBLISH_SECONDS
         self._refused = refused
-        self._until = max(refused.values(), default=0.0)
-        if any(answers):
-            self._trouble.failed(next(filter(None, answers)))
+        self._retries_over_at = max(refused.values(), default=0.0)
+        if any(errors):
+            self._trouble.failed(next(filter(None, errors)))
         elif not refused:
             self._trouble.worked()
 
     def forget(self) -> None:
-        """Note that other processes have taken the refused messages."""
+        """Forget the refused messages, because other processes have taken them."""
         self._refused = {}
-        self._until = 0.0
+        self._retries_over_at = 0.0
         self._trouble.worked()
 
-    def reason(self) -> str | None:
-        """Return the last refusal if messages wait and none moves. Thread-safe."""
-        return self._trouble.text if self._moved + PATIENCE <= time.monotonic() < self._until else None
+    def unhealthy_reason(self) -> str | None:
+        """Return the last refusal if messages wait and none has been accepted lately. Thread-safe."""
+        return (
+            self._trouble.text
+            if self._progress_at + UNHEALTHY_AFTER_SECONDS <= time.monotonic() < self._retries_over_at
+            else None
+        )

@@ -1,7 +1,11 @@
-"""The relay of an outbox.
+"""The relay of an outbox, which forwards stored messages to their broker.
 
-It is an ordinary subscriber of the store, in order by key. It publishes each batch to the broker, and ends the rows
-that the broker has accepted. If it dies in between, they are published again, with the same message id.
+It is an ordinary subscriber of the store, in order by key. It publishes each batch to the broker, and acknowledges the
+rows that the broker has accepted. If it dies in between, they are published again, with the same message id.
+
+All apps store into one *common queue*. Each *target*, the address of a broker, also has a queue of its own; see
+`routing`. Rows whose topic or queue the broker refuses wait in *held* queues; see `held_queues`. A relay that cannot
+reach its broker goes into *standby*; see `failover`.
 """
 
 from __future__ import annotations
@@ -22,77 +26,91 @@ from streamfw.component import Component, RunningApp, UsingSubscriber
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, PublishError, Unroutable
-from streamfw.errors.publishes import is_final
+from streamfw.errors.publishes import is_permanent
 from streamfw.message import Headers, Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry
 from streamfw.util.clock import wall_time
 from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Next
 
-from .delays import Delays
-from .fates import HERE, Fate, Move, outcomes_after_failure, outcomes_after_success
-from .held import Answer, Held
-from .held_names import is_left, is_of_name
-from .outbox import LATE, Forward, Outbox, aged, common_source, origin_of, queue_of, restored
-from .ownership import Origin, spelt
-from .reach import Reach, Subscribers, is_outage
-from .refusals import Refusals
-from .sharing import GROUP, Look, Sharing, is_double, queue_to
+from .delays import DelayAdjuster
+from .fates import SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
+from .held import HeldRowSender, SendResult
+from .held_names import concerns_only_name, may_succeed_soon
+from .outbox import (
+    KEEP_AGE_AFTER_SECONDS,
+    Forward,
+    Outbox,
+    common_source,
+    origin_of,
+    queue_of,
+    restore_message,
+    with_age,
+)
+from .ownership import Origin, normalize_aliases
+from .reach import RelayFailover, SubscriberControl, is_outage
+from .refusals import RefusalTracker
+from .sharing import TARGET_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_target
 
 logger = logging.getLogger("streamfw")
-LOOK_EVERY = 3.0  # seconds between two looks for rows without a relay
+POLL_SECONDS = 3.0  # between two checks for rows without a relay
 Outcomes = list[Outcome | None]
 
 
 class Relay(Component):
-    """Sends the stored messages of `broker`. It stands among the middleware of its subscribers, so that it lives only
-    in processes that run them. The app sets `running`. `forwarded` counts the messages that the broker has accepted in
-    this run."""
+    """Sends the stored messages of `broker`.
 
-    running: Subscribers
+    It is a middleware of its own subscribers, so that it lives only in processes that run them. The app sets `running`.
+    """
+
+    running: SubscriberControl
 
     def __init__(self, outbox: Outbox, store: Broker, broker: str, origin: Origin | None, forward: Forward) -> None:
         self.name = f"relay_{broker}"
         self._outbox = outbox
         self._store = store
         self._broker = broker
-        self._delays = Delays(partial(forward, broker=broker, ordered=True))
-        self._origin = origin if store.offers(RelayStore) else None
-        self._queue = queue_of(broker)
-        self._group = outbox.group
-        self._task = f"relaying the outbox to broker {broker!r}"
-        self._refusals = Refusals(self._task)
-        self._sorting = Trouble(logger, f"sorting the messages of {self._queue!r}")
+        self._delays = DelayAdjuster(partial(forward, broker=broker, ordered=True))
+        self._origin = origin if store.offers(RelayStore) else None  # None if the store cannot keep apps apart
+        self._common_queue = queue_of(broker)
+        self._group = outbox.group  # of the common queue's subscriber
+        self._activity = f"relaying the outbox to broker {broker!r}"
+        self._refusals = RefusalTracker(self._activity)
+        self._routing_trouble = Trouble(logger, f"sorting the messages of {self._common_queue!r}")
         self._retried_by = 0.0  # when the batch that failed last has had its next try
-        self._sharing: Sharing | None = None
-        self._held: Held | None = None
-        self._reach: Reach | None = None
-        self._senders: list[Callable[..., object]] = []  # the handlers that close their sources when it stands back
+        self._router: RowRouter | None = None  # None without `_origin`
+        self._held_sender: HeldRowSender | None = None  # None if the store has no held queues
+        self._failover: RelayFailover | None = None  # None if the store has no held queues
+        self._sending_handlers: list[Callable[..., object]] = []  # those that close their sources during a standby
         self._stopped = Signal()
-        self.forwarded = 0
+        self.forwarded = 0  # the messages that the broker has accepted in this run
 
     def subscribers(self) -> list[Declaration]:
         """Return the subscriber of the common queue, and that of the target's own queue."""
         outbox = self._outbox
         store = OutboxSources.of(self._store)
-        common = common_source(outbox, self._store, self._broker)
-        found = [self._subscriber(common, outbox.group, sorts=True)]
+        common_queue_source = common_source(outbox, self._store, self._broker)
+        declarations = [self._declare_subscriber(common_queue_source, outbox.group, is_common=True)]
         if self._origin is not None and self._origin.target:
-            own = store.ordered_source(queue_to(self._queue, self._origin))
-            found.append(self._subscriber(own, GROUP, sorts=False))
-        return found
+            target_source = store.ordered_source(queue_of_target(self._common_queue, self._origin))
+            declarations.append(self._declare_subscriber(target_source, TARGET_GROUP, is_common=False))
+        return declarations
 
-    def _subscriber(self, source: object, group: str, sorts: bool) -> Declaration:
+    def _declare_subscriber(self, source: object, group: str, is_common: bool) -> Declaration:
+        """Return the subscriber of one queue. `is_common`: it reads the common queue, and so must route its rows."""
+
         async def relay(rows: list[Message]) -> list[Outcome | None]:
-            if not (damaged := _share_headers(rows)):
-                return await self._relay(rows, sorts)
-            outcomes = iter(await self._relay([row for place, row in enumerate(rows) if place not in damaged], sorts))
-            return [damaged.get(place) or next(outcomes) for place in range(len(rows))]
+            if not (damaged := _decode_headers(rows)):
+                return await self._relay_batch(rows, is_common)
+            outcomes = iter(
+                await self._relay_batch([row for index, row in enumerate(rows) if index not in damaged], is_common)
+            )
+            return [damaged.get(index) or next(outcomes) for index in range(len(rows))]
 
         relay.__name__ = self.name
         relay.__qualname__ = relay.__name__
-        if not (sorts and self._outbox.emit):
-            self._senders.append(relay)
+        if not (is_common and self._outbox.emit):
+            self._sending_handlers.append(relay)
         return Declaration(
             handler=relay,
             source=source,
@@ -102,7 +120,7 @@ class Relay(Component):
             batch=Batch(self._outbox.batch),
             workers=4,
             backoff=self._outbox.backoff,
-            dead_letter=f"{self._queue}.dead",
+            dead_letter=f"{self._common_queue}.dead",
             middleware=[self],
         )
 
@@ -113,230 +131,269 @@ class Relay(Component):
         return call_next(message)
 
     def for_subscriber(self, subscriber: UsingSubscriber) -> None:
-        """Note the group, which the configuration may override."""
-        if subscriber.subscription.name == self._queue:
+        """Record the group, which the configuration may override."""
+        if subscriber.subscription.name == self._common_queue:
             self._group = subscriber.subscription.group
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`."""
+        """Announce this relay to the others, and set up its helpers, as far as the store supports them."""
         self.forwarded = 0
         if (origin := self._origin) is not None:
-            me = KnownRelay(origin.app, origin.target, spelt(self._outbox.aliases), self._group, self._outbox.emit)
-            sharing = Sharing(app.connection(self._outbox.store), self._queue, me)
-            await sharing.announce()
-            rows = sharing.registry.held()
-            self._sharing = sharing
-            self._held = None if rows is None else Held(self._outbox, sharing, rows, self._send, self._task)
-            self._reach = None if rows is None else Reach(self._task, partial(app.connection, self._broker), LOOK_EVERY)
+            own_relay = KnownRelay(
+                origin.app, origin.target, normalize_aliases(self._outbox.aliases), self._group, self._outbox.emit
+            )
+            router = RowRouter(app.connection(self._outbox.store), self._common_queue, own_relay)
+            await router.announce()
+            held_rows = router.registry.held()
+            self._router = router
+            self._held_sender = (
+                None
+                if held_rows is None
+                else HeldRowSender(self._outbox, router, held_rows, self._send, self._activity)
+            )
+            self._failover = (
+                None
+                if held_rows is None
+                else RelayFailover(self._activity, partial(app.connection, self._broker), POLL_SECONDS)
+            )
 
     async def run(self) -> None:
-        """Stay known to the other relays, look for rows without one, and send held rows."""
+        """Stay known to the other relays, check for rows without one, and send held rows."""
         async with asyncio.TaskGroup() as tasks:
-            if self._held is not None:
-                tasks.create_task(self._held.run(LOOK_EVERY), name="streamfw sending held messages")
-            if (sharing := self._sharing) is not None:
-                watching = tasks.create_task(self._watch(sharing), name="streamfw watching a relay's broker")
-                await self._look_after(sharing)
-                watching.cancel()
+            if self._held_sender is not None:
+                tasks.create_task(self._held_sender.run(POLL_SECONDS), name="streamfw sending held messages")
+            if (router := self._router) is not None:
+                monitor = tasks.create_task(self._monitor_broker(router), name="streamfw watching a relay's broker")
+                await self._announce_and_adopt(router)
+                monitor.cancel()
 
-    async def _watch(self, sharing: Sharing) -> None:
-        """Stand back while the broker is out of reach; see `reach`."""
-        if (reach := self._reach) is None or self._held is None or (turns := sharing.registry.held()) is None:
+    async def _monitor_broker(self, router: RowRouter) -> None:
+        """Close the sending subscribers while the broker is unreachable, and reopen them afterwards; see `failover`."""
+        if (
+            (failover := self._failover) is None
+            or self._held_sender is None
+            or (turns := router.registry.held()) is None
+        ):
             return
         while not self.stopping:
-            stood_back = reach.reason is not None
+            was_standby = failover.standby_reason is not None
             try:
-                await reach.look(sharing, turns, any(map(self.running.is_paused, self._senders)))
-                self._held.stands_back = reach.reason is not None
-                if stood_back and reach.reason is None and not reach.has_failed:
+                await failover.poll(router, turns, any(map(self.running.is_paused, self._sending_handlers)))
+                self._held_sender.is_standby = failover.standby_reason is not None
+                if was_standby and failover.standby_reason is None and not failover.has_failed:
                     self._refusals.forget()
                     self.running.note_reached(self._broker)
-                change = self.running.bring_back if reach.reason is None else self.running.set_aside
-                for handler in self._senders:
-                    await change(handler)
+                close_or_reopen = self.running.bring_back if failover.standby_reason is None else self.running.set_aside
+                for handler in self._sending_handlers:
+                    await close_or_reopen(handler)
             except BrokerError as error:
-                self._sorting.failed(error)
+                self._routing_trouble.failed(error)
             except NotRunning:  # the app drains
                 return
-            await asyncio.sleep(LOOK_EVERY)
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def _look_after(self, sharing: Sharing) -> None:
+    async def _announce_and_adopt(self, router: RowRouter) -> None:
+        """Until the stop, renew this relay's announcement, and take over the queues that are meant for it."""
         while not self.stopping:
             try:
-                await sharing.announce()
-                if (await sharing.adopt()).held and self._held is not None:
-                    self._held.wake()
+                await router.announce()
+                if (await router.adopt()).held_queues and self._held_sender is not None:
+                    self._held_sender.wake()
                 if time.monotonic() > self._retried_by:
-                    self._sorting.worked()  # the store is back, or another process has taken that batch
+                    self._routing_trouble.worked()  # the store is back, or another process has taken that batch
             except BrokerError as error:
-                self._sorting.failed(error)
+                self._routing_trouble.failed(error)
                 self._retried_by = 0.0
             if not self.stopping:
-                await self._stopped.wait_for(LOOK_EVERY)
+                await self._stopped.wait_for(POLL_SECONDS)
         with suppress(BrokerError):  # then it expires
-            await sharing.announce(0.0)
+            await router.announce(0.0)
 
     def stop(self) -> None:
         """See `Component.stop`."""
         self._stopped.set()
-        if self._held is not None:
-            self._held.stop()
+        if self._held_sender is not None:
+            self._held_sender.stop()
 
     def health(self) -> Health:
         """Unhealthy while the store fails, the broker refuses, or rows that may be for it have no relay."""
-        stranded = None if self._sharing is None else self._sharing.stranded
-        held = None if self._held is None else self._held.reason
-        away = None if self._reach is None else self._reach.reason
-        reasons = [away or self._refusals.reason(), held, self._sorting.text, stranded]
+        stranded_reason = None if self._router is None else self._router.stranded_report
+        held_reason = None if self._held_sender is None else self._held_sender.unhealthy_reason
+        standby_reason = None if self._failover is None else self._failover.standby_reason
+        reasons = [
+            standby_reason or self._refusals.unhealthy_reason(),
+            held_reason,
+            self._routing_trouble.text,
+            stranded_reason,
+        ]
         return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def gauges(self) -> dict[str, float]:
         """The number of targets with waiting messages and no running relay, and that of held messages."""
-        if self._sharing is None:
+        if self._router is None:
             return {}
-        held = 0 if self._held is None else self._held.count
-        return {"targets_without_relay": len(self._sharing.strays), "held": held}
+        held_count = 0 if self._held_sender is None else self._held_sender.count
+        return {"targets_without_relay": len(self._router.stray_origins), "held": held_count}
 
     # -- relaying
 
-    async def _relay(self, rows: Sequence[Message], sorts: bool) -> Outcomes:
-        """Send rows, or move them to other queues. `sorts`: they come from the common queue."""
-        if (sharing := self._sharing) is None:
+    async def _relay_batch(self, rows: Sequence[Message], is_common: bool) -> Outcomes:
+        """Send rows, or move them to other queues. `is_common`: they come from the common queue."""
+        if (router := self._router) is None:
             return outcomes_after_success(await self._deliver(rows, ()))
 
-        fates: list[Fate] = [HERE] * len(rows)
+        results: list[RelayResult] = [SEND_HERE] * len(rows)
         try:
-            look = await sharing.look()
-            fates = await sharing.sort(rows, look) if sorts else _skip_doubles(rows, look)
-            fates = await self._deliver_own(rows, fates, look)
-            if sorts and self._retry_blocks_others(look):
-                fates = _move_retries(fates, sharing.queue)
-            leaving = [(row, fate.queue) for row, fate in zip(rows, fates, strict=True) if isinstance(fate, Move)]
-            if leaving:
-                await sharing.hand_over(leaving)
+            snapshot = await router.snapshot()
+            results = await router.route(rows, snapshot) if is_common else _skip_duplicates(rows, snapshot)
+            results = await self._deliver_own(rows, results, snapshot)
+            if is_common and self._retry_blocks_others(snapshot):
+                results = _move_retries(results, router.queue)
+            moves = [
+                (row, result.queue) for row, result in zip(rows, results, strict=True) if isinstance(result, MoveStep)
+            ]
+            if moves:
+                await router.hand_over(moves)
         except BrokerError as error:
-            self._sorting.failed(error)
-            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + LOOK_EVERY
-            return outcomes_after_failure(fates)
+            self._routing_trouble.failed(error)
+            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + POLL_SECONDS
+            return outcomes_after_failure(results)
 
-        if sorts:
-            self._sorting.worked()
-        if self._held is not None and (held := sum(sharing.is_held(queue) for _, queue in leaving)):
-            self._held.note_added(held)
-        return outcomes_after_success(fates)
+        if is_common:
+            self._routing_trouble.worked()
+        if self._held_sender is not None and (held_count := sum(router.is_held(queue) for _, queue in moves)):
+            self._held_sender.record_added(held_count)
+        return outcomes_after_success(results)
 
-    def _retry_blocks_others(self, look: Look) -> bool:
-        """Return whether a retry in the common queue would hold the log, or the same key of another app."""
-        return self._outbox.emit or not look.alone
+    def _retry_blocks_others(self, snapshot: OutboxSnapshot) -> bool:
+        """Return whether a retry in the common queue would keep the write-ahead log from advancing, or block the same
+        key of another app.
+        """
+        return self._outbox.emit or not snapshot.has_one_target
 
-    async def _deliver_own(self, rows: Sequence[Message], fates: Sequence[Fate], look: Look) -> list[Fate]:
-        """Deliver the rows whose fate is `HERE`, and return the fates of all rows after that."""
-        own = [place for place, fate in enumerate(fates) if fate is HERE]
-        delivered = await self._deliver([rows[place] for place in own], look.held)
-        after = list(fates)
-        for place, fate in zip(own, delivered, strict=True):
-            after[place] = fate
-        return after
+    async def _deliver_own(
+        self, rows: Sequence[Message], results: Sequence[RelayResult], snapshot: OutboxSnapshot
+    ) -> list[RelayResult]:
+        """Deliver the rows whose result is `SEND_HERE`, and return the results of all rows after that."""
+        own_indexes = [index for index, result in enumerate(results) if result is SEND_HERE]
+        delivered = await self._deliver([rows[index] for index in own_indexes], snapshot.held_queues)
+        updated = list(results)
+        for index, result in zip(own_indexes, delivered, strict=True):
+            updated[index] = result
+        return updated
 
-    async def _deliver(self, rows: Sequence[Message], held: Sequence[str]) -> Sequence[Fate]:
-        """Send the rows that follow none in the queues `held`. A row that is refused by name moves to such a queue.
-        After any other failure, a row is tried again in its place, and holds back its key."""
-        sharing = None if self._held is None else self._sharing
-        behind: dict[int, str] = {}
-        if sharing is not None and self._held is not None and held:
-            behind = await sharing.behind_held(rows, held, self._held.accepted)
-        free = [place for place in range(len(rows)) if place not in behind]
-        answers = dict(zip(free, await self._send([rows[place] for place in free]), strict=True))
-        fates: list[Fate] = [None] * len(rows)
-        if not behind and not any(answers.values()):
-            self._refusals.note(rows, [None] * len(rows), self._outbox.backoff.max)
-            return fates
-        pauses: dict[str | None, float | None] = {}  # for the rows behind a failure of their key, which were not sent
+    async def _deliver(self, rows: Sequence[Message], held_queues: Sequence[str]) -> Sequence[RelayResult]:
+        """Send the rows that follow none in `held_queues`, and return the result of each row.
+
+        A row that is refused for its name moves to such a queue. After any other failure, a row is retried where it is,
+        and holds back its key.
+        """
+        router = None if self._held_sender is None else self._router
+        held_queue_by_index: dict[int, str] = {}
+        if router is not None and self._held_sender is not None and held_queues:
+            held_queue_by_index = await router.find_rows_behind_held(
+                rows, held_queues, self._held_sender.accepted_queues
+            )
+        sendable = [index for index in range(len(rows)) if index not in held_queue_by_index]
+        send_results = dict(zip(sendable, await self._send([rows[index] for index in sendable]), strict=True))
+        results: list[RelayResult] = [None] * len(rows)
+        if not held_queue_by_index and not any(send_results.values()):
+            self._refusals.record(rows, [None] * len(rows), self._outbox.backoff.max)
+            return results
+        # For the rows behind a failure of their key, which were not sent.
+        delay_by_key: dict[str | None, float | None] = {}
         tried: dict[int, PublishError | None] = {}
-        for place, row in enumerate(rows):
-            answer = answers.get(place)
-            pause: float | None = 0.0
-            if place in answers and not isinstance(answer, PublishError):
-                fates[place] = answer
-                tried[place] = None
-            elif row.key in pauses:
-                fates[place] = Retry(pauses[row.key])
-            elif not isinstance(answer, PublishError):
-                fates[place] = Move(behind[place])
-            elif sharing is not None and is_of_name(answer):
-                fates[place] = Move(sharing.held_queue(row, is_left(answer)))
-                tried[place] = None
+        for index, row in enumerate(rows):
+            send_result = send_results.get(index)
+            delay: float | None = 0.0
+            if index in send_results and not isinstance(send_result, PublishError):
+                results[index] = send_result
+                tried[index] = None
+            elif row.key in delay_by_key:
+                results[index] = Retry(delay_by_key[row.key])
+            elif not isinstance(send_result, PublishError):
+                results[index] = MoveStep(held_queue_by_index[index])
+            elif router is not None and concerns_only_name(send_result):
+                results[index] = MoveStep(router.held_queue(row, may_succeed_soon(send_result)))
+                tried[index] = None
             else:
-                pause = self._pause_after(row, answer)
-                fates[place] = Retry(pause)
-                tried[place] = answer
-            if answer is not None and row.key is not None:
-                pauses.setdefault(row.key, pause)
-        self._refusals.note([rows[place] for place in tried], list(tried.values()), self._outbox.backoff.max)
-        return fates
+                delay = self._retry_delay(row, send_result)
+                results[index] = Retry(delay)
+                tried[index] = send_result
+            if send_result is not None and row.key is not None:
+                delay_by_key.setdefault(row.key, delay)
+        self._refusals.record([rows[index] for index in tried], list(tried.values()), self._outbox.backoff.max)
+        return results
 
-    def _pause_after(self, row: Message, error: PublishError) -> float | None:
-        """Return the pause of a failed row, or None for the usual one. It stays short in an outage, because the next
-        relay with the key waits for its end."""
-        if self._reach is None or not is_outage(error):
+    def _retry_delay(self, row: Message, error: PublishError) -> float | None:
+        """Return the delay before the retry of a failed row, or None for the usual backoff.
+
+        It stays short in an outage, because the next relay with the key waits for its end.
+        """
+        if self._failover is None or not is_outage(error):
             return None
         backoff = self._outbox.backoff
-        return min(backoff.pause(row.attempt), max(backoff.first, LOOK_EVERY))
+        return min(backoff.pause(row.attempt), max(backoff.first, POLL_SECONDS))
 
-    async def _send(self, rows: Sequence[Message]) -> list[Answer]:
+    async def _send(self, rows: Sequence[Message]) -> list[SendResult]:
         """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
-        answers: list[Answer] = [None] * len(rows)
+        results: list[SendResult] = [None] * len(rows)
         messages: list[Outgoing] = []
-        places: list[int] = []
+        indexes: list[int] = []
         now = wall_time()
-        for place, row in enumerate(rows):
+        for index, row in enumerate(rows):
             try:
-                messages.append(message := restored(row))
-                if row.timestamp < now - LATE:  # saves a call for most rows
-                    message.headers = aged(message.headers, row, now)
-                places.append(place)
+                messages.append(message := restore_message(row))
+                if row.timestamp < now - KEEP_AGE_AFTER_SECONDS:  # saves a call for most rows
+                    message.headers = with_age(message.headers, row, now)
+                indexes.append(index)
             except (ValueError, msgspec.DecodeError) as error:
-                answers[place] = DeadLetter(f"no message of an outbox: {error}")
+                results[index] = DeadLetter(f"no message of an outbox: {error}")
         if not messages:
-            return answers
-        readable = [rows[place] for place in places]
-        send = partial(self._delays.send, readable, messages, is_own=lambda place: self._is_own(readable[place]))
-        errors = await (send() if self._reach is None else self._reach.call(messages, send))
-        for place, message, refusal in zip(places, messages, errors, strict=True):
+            return results
+        readable_rows = [rows[index] for index in indexes]
+        send = partial(
+            self._delays.send, readable_rows, messages, is_own=lambda index: self._is_own(readable_rows[index])
+        )
+        errors = await (send() if self._failover is None else self._failover.call(messages, send))
+        for index, message, refusal in zip(indexes, messages, errors, strict=True):
             if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
                 continue
-            answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
-        self.forwarded += answers.count(None)
-        return answers
+            results[index] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_permanent(refusal) else refusal
+        self.forwarded += results.count(None)
+        return results
 
     def _is_own(self, row: Message) -> bool:
         """Return whether this app has stored a row, and not a neighbour."""
         if self._origin is None or (origin := origin_of(row)) is None:
             return True
-        return origin.may_be(self._origin.app) or origin.app in self._outbox.aliases
+        return origin.may_be_app(self._origin.app) or origin.app in self._outbox.aliases
 
 
-def _skip_doubles(rows: Sequence[Message], look: Look) -> list[Fate]:
-    """Return the fates of rows from the relay's own queue. It sends all but those that another group sends."""
-    return [None if is_double(row, look.relays) else HERE for row in rows]
+def _skip_duplicates(rows: Sequence[Message], snapshot: OutboxSnapshot) -> list[RelayResult]:
+    """Return the results for rows from the target's own queue: send all but those that another group sends."""
+    return [None if is_duplicate(row, snapshot.relays) else SEND_HERE for row in rows]
 
 
-def _move_retries(fates: Sequence[Fate], queue: str) -> list[Fate]:
-    return [Move(queue) if isinstance(fate, Retry) else fate for fate in fates]
+def _move_retries(results: Sequence[RelayResult], queue: str) -> list[RelayResult]:
+    return [MoveStep(queue) if isinstance(result, Retry) else result for result in results]
 
 
-def _share_headers(rows: Sequence[Message]) -> dict[int, DeadLetter]:
-    """Decode equal headers once. Most rows have only those of the outbox. Return the outcomes of unreadable rows."""
+def _decode_headers(rows: Sequence[Message]) -> dict[int, DeadLetter]:
+    """Decode the headers of all rows, and return a dead letter for each unreadable row, by index.
+
+    Equal headers are decoded once, because most rows have only those of the outbox.
+    """
     decoded: dict[bytes, Headers] = {}
     damaged: dict[int, DeadLetter] = {}
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         if type(raw := row.raw_headers) is bytes and raw in decoded:
             row.raw_headers = decoded[raw]
             continue
         try:
             headers = row.headers
         except ArgumentError as error:
-            damaged[place] = DeadLetter(f"no message of an outbox: {error}")
+            damaged[index] = DeadLetter(f"no message of an outbox: {error}")
         else:
             if type(raw) is bytes:
                 decoded[raw] = headers

@@ -30,8 +30,8 @@ class OutboxSlots(Contract):
     def slot_source(self, name: str, group: str, options: Mapping[str, object]) -> object:
         """Like `OutboxSources.emitted_source`.
 
-        The broker also notes the source's slot, so that `Emitting.emit` can check it. For that reason, an app that only
-        publishes calls this method too.
+        The broker also records the source's slot, so that `Emitting.emit` can check it. For that reason, an app that
+        only publishes calls this method too.
         """
 
     @abstractmethod
@@ -40,5 +40,7 @@ class OutboxSlots(Contract):
 
     @abstractmethod
     def slot_health(self, store: str, names: Sequence[str], group: str) -> Component:
-        """Return a component that is unhealthy while these names lack a slot. `store`: the app's name for this
-        broker."""
+        """Return a component that is unhealthy while these names lack a slot.
+
+        `store` is the app's name for this broker.
+        """

@@ -9,9 +9,9 @@ Theory of operation
     subscriber removes a message from the store when its handler has succeeded, or when it becomes a dead letter.
     Messages that are still there after a while are published again, with the same id.
 
-    So a message survives a broker that is away, and one that loses its data. Unlike the outbox, this needs no
-    transaction, but the store is needed on both sides. A copy of a finished message does not run; see `finished`. If
-    the original is lost or refused, its copy comes after the later messages of its key.
+    So a message survives a broker that is unreachable, and one that loses its data. Unlike the outbox, this needs no
+    transaction, but the store is needed on both sides. A copy of a finished message does not run; see
+    `finished_publishes`. If the original is lost or refused, its copy comes after the later messages of its key.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from typing import Any, Final
 import msgspec
 
 from streamfw.broker import Health, UnitOfWork
-from streamfw.brokerkit.option_errors import no_broker
+from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.store.naming import APP_STORE, store_named
+from streamfw.brokerkit.store.naming import APP_STORE, resolve_store_name
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import ComponentUse, RunningApp, Sender, UsingSubscriber
 from streamfw.contracts.broadcasts import is_broadcast
@@ -39,54 +39,57 @@ from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedSt
 from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, PublishError, Rejected, Unavailable
 from streamfw.errors.publishes import reported_by_caller
 from streamfw.inbox.publishes import new_stamp
-from streamfw.message import SEND, STAMP, Message, MessageBatch, Outgoing
+from streamfw.message import SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.util.conversions import app_name_text
 from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
 from .acknowledging import Acknowledger, receipt_of
-from .delays import Delays
-from .finished import Finished
-from .held_names import is_full
-from .outbox import restored, row_of
-from .ownership import UNNAMED, Origin, alias_mistakes, serves, spelt, target_of
-from .probes import Probes
-from .refusals import Refusals
+from .delays import DelayAdjuster
+from .finished import FinishedPublishes
+from .held_names import is_queue_full
+from .outbox import restore_message, row_of
+from .ownership import UNNAMED_APP, Origin, alias_mistakes, normalize_aliases, serves, target_of
+from .probes import FullQueueThrottle
+from .refusals import RefusalTracker
 
 logger = logging.getLogger("streamfw")
-_GROUP: Final = 1000  # messages that are sent together
-_MOST: Final = 10_000  # messages in memory for one broker; others are sent when they are due
-_STRAY: Final = 15.0  # seconds; a running app looks for its due messages more often
-_PROMPT: Final = 0.25  # of `again`; a subscriber allows a first send another half of it on its way
-_MOST_BYTES: Final = 64 * 1024 * 1024
+_SEND_BATCH_SIZE: Final = 1000  # messages that are sent together
+_MAX_UNSENT_MESSAGES: Final = 10_000  # messages in memory for one broker; others are sent when they are due
+_STRAY_AFTER_SECONDS: Final = 15.0  # a running app polls for its due messages more often
+# Of `again`: within it, a first send is *prompt*, and needs no label. A subscriber allows it as much again on its way.
+_PROMPT_FRACTION: Final = 0.25
+_MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 Row = Message | Outgoing
 
 
-def _size(message: Row) -> int:
+def _body_size(message: Row) -> int:
     return len(message.body) if isinstance(message.body, bytes) else 0
 
 
-class _Target:
-    """One broker: what is to be sent to it, and who waits for that."""
+class _BrokerState:
+    """The tracked messages that wait in memory for one broker, and the state of their sending."""
 
     def __init__(self, broker: str) -> None:
         self.broker = broker
-        self.sender = KnownRelay(UNNAMED, "")
-        self.stored_as = broker  # with the app and the address, once they are known
-        self.refusals = Refusals(f"sending tracked messages to broker {broker!r}")
-        self.strays = Trouble(logger, f"finding the sender of tracked messages to broker {broker!r}")
-        self.stranded = False
+        # This app and its address of the broker, to decide which stored messages it sends.
+        self.sender = KnownRelay(UNNAMED_APP, "")
+        # The name of its messages in the store: with the app and the address, once they are known.
+        self.stored_as = broker
+        self.refusals = RefusalTracker(f"sending tracked messages to broker {broker!r}")
+        self.stray_trouble = Trouble(logger, f"finding the sender of tracked messages to broker {broker!r}")
+        self.has_stranded = False  # whether messages without a sender may be this app's
         self.unsent: list[Row] = []  # as rows, so that their delay runs
         self.is_behind = False  # a send has failed, so `unsent` may be in the broker already, or due in the store
         self.prompt_until = math.inf  # after this time of the loop, a message in `unsent` may have a copy ahead of it
-        self.is_looking = False  # `unsent` waits for the store's answer about due messages
+        self.is_polling = False  # `unsent` waits for the store's answer about due messages
         self.is_cut_off = False  # the latest send has failed
         self.is_sending = False  # its loop runs, so a direct send could overtake `unsent`
-        self.bytes = 0
-        self.arrived = Signal()
-        self.delays: Delays
-        self.probes: Probes
+        self.unsent_bytes = 0  # the size of the bodies in `unsent`
+        self.arrived = Signal()  # wakes the sending loop
+        self.delay_adjuster: DelayAdjuster
+        self.throttle: FullQueueThrottle
 
 
 class Tracked(Sender):
@@ -119,24 +122,25 @@ class Tracked(Sender):
         in_memory: bool = False,
         aliases: Sequence[str] = (),
     ) -> None:
-        self._store = store
+        self._store = store  # the name of the broker that stores the messages
         self._names = frozenset(names)
         self._again = again
         self._in_memory = in_memory
-        self._given_store = store
-        self._targets: dict[str, _Target] = {}
+        self._store_option = store
+        self._targets: dict[str, _BrokerState] = {}  # by broker
         self._aliases = aliases
-        self._app_name = UNNAMED
-        self._outboxes: Collection[str] = ()
-        self._delayed: Collection[str] = ()
-        self._reading = Trouble(logger, "reading tracked messages")
-        self._acknowledger: Acknowledger | None = None
-        self._waiting = 0
-        self._oldest = 0.0
-        self._sends = 0
-        self._active = False
-        self._app: RunningApp
-        self._tracked: TrackedMessages
+        self._app_name = UNNAMED_APP  # set at build
+        self._outbox_stores: Collection[str] = ()  # a message in a transaction of these is not tracked
+        # Their delayed messages wait in the store, and are not tracked.
+        self._brokers_with_stored_delays: Collection[str] = ()
+        self._store_trouble = Trouble(logger, "reading tracked messages")
+        self._acknowledger: Acknowledger | None = None  # None unless it is active
+        self._stored_count = 0  # the messages in the store at the last poll
+        self._oldest_seconds = 0.0  # the age of the oldest of those
+        self._send_count = 0  # the batches sent so far, for `progress`
+        self._is_active = False  # False on a store in memory, unless `in_memory` is set
+        self._app: RunningApp  # set by `begin`
+        self._tracked: TrackedMessages  # the store's table of tracked messages
 
     @property
     def store(self) -> str:
@@ -144,46 +148,49 @@ class Tracked(Sender):
         return self._store
 
     def use_store(self, store: str | None) -> None:
-        """Note the store of the app. Called at build."""
-        self._store = store_named(self._given_store, store)
+        """Record the store of the app. Called at build."""
+        self._store = resolve_store_name(self._store_option, store)
 
     def attach(self, app_name: str, outboxes: Collection[str], delayed: Collection[str] = ()) -> None:
-        """Note the app that publishes, the store of its outbox, and the brokers whose `delayed` messages wait there.
-        Called at build."""
+        """Record the app that publishes, the store of its outbox, and the brokers whose `delayed` messages wait there.
+
+        Called at build.
+        """
         self._app_name = app_name
-        self._outboxes = outboxes
-        self._delayed = delayed
+        self._outbox_stores = outboxes
+        self._brokers_with_stored_delays = delayed
 
     # -- as a component
 
     def check(self, use: ComponentUse) -> Iterable[str]:
-        """See `Component.check`."""
-        given: object = self._store
-        if not isinstance(given, str):
+        """Report wrong options, and set the names under which messages are stored. See `Component.check`."""
+        store: object = self._store
+        if not isinstance(store, str):
             yield "its first argument is the name of the store: write Tracked(names=['orders'])"
         elif (broker := use.brokers.get(self._store)) is None:
-            yield f"{no_broker(self._store)} that could store the messages"
+            yield f"{describe_unknown_broker(self._store)} that could store the messages"
         elif not broker.offers(TrackedStore):
-            how = "set the app's `store`, or name a database: Tracked('db', [..])"
-            yield f"broker {self._store!r} cannot store the messages: {how}"
+            remedy = "set the app's `store`, or name a database: Tracked('db', [..])"
+            yield f"broker {self._store!r} cannot store the messages: {remedy}"
         if self._again < 1:
             yield f"again={self._again!r}: at least 1 second is needed"
         if use.publishes and not self._names:
             yield "as publish middleware it needs the names to track: Tracked('db', ['orders'])"
         for name in filter(is_broadcast, self._names):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
-        yield from (wrong := list(alias_mistakes(self._aliases)))
-        for name, broker in use.brokers.items() if use.publishes and not wrong else ():
+        yield from (alias_errors := list(alias_mistakes(self._aliases)))
+        for name, broker in use.brokers.items() if use.publishes and not alias_errors else ():
             target = self._targets[name]
             address = target_of(broker, self._app_name)
-            target.sender = KnownRelay(self._app_name, address, spelt(self._aliases))
+            target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
             target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         groups: dict[tuple[str, str], str] = {}
-        for one in use.subscribers:
-            group = one.subscription.group
-            if groups.setdefault((one.broker, one.subscription.name), group) != group:
+        for subscriber in use.subscribers:
+            group = subscriber.subscription.group
+            if groups.setdefault((subscriber.broker, subscriber.subscription.name), group) != group:
                 yield (
-                    f"several groups of {one.subscription.name!r} have it, and the first one would end a message "
+                    f"several groups of {subscriber.subscription.name!r} have it, and the first one would end a "
+                    "message "
                     "for all: give it to one subscriber, as in @subscriber(.., middleware=[tracked])"
                 )
 
@@ -191,25 +198,27 @@ class Tracked(Sender):
         """See `Component.begin`."""
         self._tracked = TrackedStore.of(app.connection(self._store)).tracked()
         self._app = app
-        self._active = self._tracked.durable or self._in_memory
+        self._is_active = self._tracked.durable or self._in_memory
         self._acknowledger = None
-        if self._active:
-            self._acknowledger = Acknowledger(self._tracked, self._finished(app), self._again)
+        if self._is_active:
+            self._acknowledger = Acknowledger(self._tracked, self._new_finished_publishes(app), self._again)
         for target in self._targets.values():
-            target.delays = Delays(partial(app.forward, broker=target.broker, ordered=True))
-            target.probes = Probes(3 * self._again)
+            target.delay_adjuster = DelayAdjuster(partial(app.forward, broker=target.broker, ordered=True))
+            target.throttle = FullQueueThrottle(3 * self._again)
 
-    def _finished(self, app: RunningApp) -> Finished | None:
+    def _new_finished_publishes(self, app: RunningApp) -> FinishedPublishes | None:
         """Return the marks of finished messages. None for a store of another package that cannot keep them."""
         store = app.connection(self._store)
         if not isinstance(store, MarkStore) or not store.marks().tagged:
             return None
-        return Finished(self._app_name, store.marks)
+        return FinishedPublishes(self._app_name, store.marks)
 
     async def run(self) -> None:
         """Send what was stored, and remove what was acknowledged."""
         if self._acknowledger is not None:
-            await asyncio.gather(self._acknowledger.run(), *(self._send(target) for target in self._targets.values()))
+            await asyncio.gather(
+                self._acknowledger.run(), *(self._run_sending_loop(target) for target in self._targets.values())
+            )
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -225,29 +234,38 @@ class Tracked(Sender):
 
     def health(self) -> Health:
         """Unhealthy while the store fails, a broker accepts nothing, or messages of this app have no sender."""
-        reasons = [self._reading.text]
+        reasons = [self._store_trouble.text]
         if self._acknowledger is not None:
-            reasons += [self._acknowledger.removing.text, self._acknowledger.looking.text]
+            reasons += [self._acknowledger.removal_trouble.text, self._acknowledger.lookup_trouble.text]
         for target in self._targets.values():
-            reasons += [target.refusals.reason(), target.strays.text if target.stranded else None]
+            reasons += [target.refusals.unhealthy_reason(), target.stray_trouble.text if target.has_stranded else None]
         return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def progress(self) -> Hashable:
         """See `Sender.progress`."""
-        return self._sends
+        return self._send_count
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Sender.due_messages`. Every running app sends what is due long before it counts here."""
-        if not self._active or not self._targets:
+        """Return identifiers of this app's messages that are unsent, or long overdue. See `Sender.due_messages`.
+
+        Every running app sends what is due long before it counts here.
+        """
+        if not self._is_active or not self._targets:
             return ()
-        overdue = [(stored_as, seconds) for stored_as, seconds in await self._tracked.overdue() if seconds > _STRAY]
-        own = {name for target in self._targets.values() for name in (target.broker, target.stored_as)}
-        unsent = [receipt_of(one.unsent[0]) for one in self._targets.values() if one.unsent and not one.is_looking]
-        return [*unsent, *(stored_as for stored_as, _ in overdue if stored_as in own)]
+        overdue = [
+            (stored_as, seconds)
+            for stored_as, seconds in await self._tracked.overdue()
+            if seconds > _STRAY_AFTER_SECONDS
+        ]
+        own_names = {name for target in self._targets.values() for name in (target.broker, target.stored_as)}
+        unsent = [
+            receipt_of(target.unsent[0]) for target in self._targets.values() if target.unsent and not target.is_polling
+        ]
+        return [*unsent, *(stored_as for stored_as, _ in overdue if stored_as in own_names)]
 
     def gauges(self) -> dict[str, float]:
-        """The number of stored messages, and the age of the oldest in seconds, at the last look."""
-        return {"waiting": self._waiting, "oldest_seconds": self._oldest}
+        """The number of stored messages, and the age of the oldest in seconds, at the last poll."""
+        return {"waiting": self._stored_count, "oldest_seconds": self._oldest_seconds}
 
     def __call__(self, message: Any, call_next: Callable[[Any], Awaitable[object]]) -> Awaitable[object]:
         """Never called, because each broker and each subscriber has its own; see `for_publishes`."""
@@ -257,84 +275,96 @@ class Tracked(Sender):
 
     def for_publishes(self, broker: str) -> PublishMiddleware:
         """Return the middleware for what is published to one broker."""
-        target = self._targets.setdefault(broker, _Target(broker))
+        target = self._targets.setdefault(broker, _BrokerState(broker))
 
         async def track(message: Outgoing, call_next: NextPublish) -> object:
-            if message.name not in self._names or not self._active or (message.delay and broker in self._delayed):
+            if (
+                message.name not in self._names
+                or not self._is_active
+                or (message.delay and broker in self._brokers_with_stored_delays)
+            ):
                 return await call_next(message)
             unit = None if message.at_once else CURRENT_UNIT.get(None)
-            if message.using is not None or message.unique is not None or self._is_of(unit, broker, *self._outboxes):
+            if (
+                message.using is not None
+                or message.unique is not None
+                or self._is_transaction_of(unit, broker, *self._outbox_stores)
+            ):
                 return await call_next(message)
             stamp = new_stamp()
-            message.headers = message.headers.merged({TRACKED: stamp, STAMP: stamp})
+            message.headers = message.headers.merged({TRACKED: stamp, STAMP_HEADER: stamp})
             row = row_of(message, broker)
-            due = message.delay + self._again
-            prompt_until = asyncio.get_running_loop().time() + _PROMPT * self._again
+            due_after = message.delay + self._again
+            prompt_until = asyncio.get_running_loop().time() + _PROMPT_FRACTION * self._again
             try:
-                if unit is not None and self._is_of(unit, self._store):
-                    await self._tracked.add_in(unit, target.stored_as, [row], due)
-                    await add_step(partial(self._stored, target, row, prompt_until))
+                if unit is not None and self._is_transaction_of(unit, self._store):
+                    await self._tracked.add_in(unit, target.stored_as, [row], due_after)
+                    await add_step(partial(self._queue_for_sending, target, row, prompt_until))
                     return None
-                await self._tracked.add(target.stored_as, [row], due)
+                await self._tracked.add(target.stored_as, [row], due_after)
             except BrokerError as error:
-                kind = OutcomeUnknown if error.transient else Rejected
-                raise kind(f"storing it: {error}", name=message.name, message_id=message.message_id) from error
-            await self._stored(target, row, prompt_until)
+                error_class = OutcomeUnknown if error.transient else Rejected
+                raise error_class(f"storing it: {error}", name=message.name, message_id=message.message_id) from error
+            await self._queue_for_sending(target, row, prompt_until)
             return None
 
         return track
 
     def _takes_in(self, unit: UnitOfWork, name: str) -> bool:
         """Return whether a message to `name` is stored in this transaction."""
-        return name in self._names and self._active and self._is_of(unit, self._store)
+        return name in self._names and self._is_active and self._is_transaction_of(unit, self._store)
 
-    def _is_of(self, unit: UnitOfWork | None, *brokers: str) -> bool:
+    def _is_transaction_of(self, unit: UnitOfWork | None, *brokers: str) -> bool:
         """Return whether `unit` is a transaction of one of these brokers."""
         for broker in brokers:
-            with suppress(BrokerUnavailable):  # away since the start
+            with suppress(BrokerUnavailable):  # unreachable since the start
                 if unit is not None and unit.belongs_to(self._app.connection(broker)):
                     return True
         return False
 
-    async def _stored(self, target: _Target, row: Outgoing, prompt_until: float) -> None:
+    async def _queue_for_sending(self, target: _BrokerState, row: Outgoing, prompt_until: float) -> None:
+        """Queue a row that has been stored, or send it directly if the sending loop has stopped.
+
+        If the queue is full, the row is left to the store, and is sent when it is due.
+        """
         if self.stopping and not target.is_sending:
-            await self._forwarded(target, [row], prompt_until)
-        elif len(target.unsent) < _MOST and target.bytes < _MOST_BYTES:
+            await self._send_batch(target, [row], prompt_until)
+        elif len(target.unsent) < _MAX_UNSENT_MESSAGES and target.unsent_bytes < _MAX_UNSENT_BYTES:
             target.unsent.append(row)
             target.prompt_until = min(target.prompt_until, prompt_until)
-            target.bytes += _size(row)
+            target.unsent_bytes += _body_size(row)
             target.arrived.set()
 
-    async def _send(self, target: _Target) -> None:
+    async def _run_sending_loop(self, target: _BrokerState) -> None:
         target.is_sending = True
         try:
             await self._send_until_drained(target)
         finally:
             target.is_sending = False
 
-    async def _send_until_drained(self, target: _Target) -> None:
+    async def _send_until_drained(self, target: _BrokerState) -> None:
         """Send new messages, and those that are due again. A failed message stays at the front."""
         loop = asyncio.get_running_loop()
-        look_at = loop.time()
+        poll_at = loop.time()
         while True:
             if not target.unsent:
                 target.is_behind = False
                 if self.stopping:
                     return
-                await target.arrived.wait_for(look_at - loop.time())
-            if loop.time() >= look_at:
-                look_at = loop.time() + min(10.0, max(1.0, self._again / 10))
-                target.is_looking = True
-                due = await self._due(target)
-                target.is_looking = False
-                target.unsent += due
-            batch = target.unsent[:_GROUP]
-            target.unsent = target.unsent[_GROUP:]
-            target.bytes = sum(map(_size, target.unsent))
+                await target.arrived.wait_for(poll_at - loop.time())
+            if loop.time() >= poll_at:
+                poll_at = loop.time() + min(10.0, max(1.0, self._again / 10))
+                target.is_polling = True
+                due_rows = await self._fetch_due_rows(target)
+                target.is_polling = False
+                target.unsent += due_rows
+            batch = target.unsent[:_SEND_BATCH_SIZE]
+            target.unsent = target.unsent[_SEND_BATCH_SIZE:]
+            target.unsent_bytes = sum(map(_body_size, target.unsent))
             prompt_until = target.prompt_until
             if not target.unsent:
                 target.prompt_until = math.inf
-            failed = await self._forwarded(target, batch, prompt_until) if batch else []
+            failed = await self._send_batch(target, batch, prompt_until) if batch else []
             target.is_cut_off = bool(failed)
             if failed:
                 if self.stopping:
@@ -343,67 +373,79 @@ class Tracked(Sender):
                 target.is_behind = True
                 await asyncio.sleep(1.0)
 
-    async def _due(self, target: _Target) -> list[Row]:
+    async def _fetch_due_rows(self, target: _BrokerState) -> list[Row]:
+        """Return the stored rows that are due again and not queued yet, and update the gauges."""
         rows: list[Message] = []
         try:
-            for stored_as in self._own(target, await self._tracked.overdue()):
+            for stored_as in self._own_stored_names(target, await self._tracked.overdue()):
                 # A sender that does not reach the broker leaves the due messages to one that does.
-                if not target.is_cut_off and len(target.unsent) < _MOST and target.bytes < _MOST_BYTES:
-                    rows += await self._tracked.due(stored_as, self._again, _GROUP)
-            self._waiting, self._oldest = await self._tracked.waiting()
-            self._reading.worked()
+                if (
+                    not target.is_cut_off
+                    and len(target.unsent) < _MAX_UNSENT_MESSAGES
+                    and target.unsent_bytes < _MAX_UNSENT_BYTES
+                ):
+                    rows += await self._tracked.due(stored_as, self._again, _SEND_BATCH_SIZE)
+            self._stored_count, self._oldest_seconds = await self._tracked.waiting()
+            self._store_trouble.worked()
         except BrokerError as error:
             if not error.transient:
                 raise
-            self._reading.failed(error)
-        known = set(map(receipt_of, target.unsent))
-        return [row for row in rows if receipt_of(row) not in known]
+            self._store_trouble.failed(error)
+        queued_receipts = set(map(receipt_of, target.unsent))
+        return [row for row in rows if receipt_of(row) not in queued_receipts]
 
-    def _own(self, target: _Target, overdue: Sequence[tuple[str, float]]) -> set[str]:
-        """Return the names under which messages to this broker are stored, and report those without a sender. Earlier
-        releases store them under the broker's name alone."""
-        own = {target.broker, target.stored_as}
+    def _own_stored_names(self, target: _BrokerState, overdue: Sequence[tuple[str, float]]) -> set[str]:
+        """Return the names under which messages to this broker are stored, and report those without a sender.
+
+        Earlier releases store them under the broker's name alone.
+        """
+        own_names = {target.broker, target.stored_as}
         strays: list[Origin] = []
         for stored_as, seconds in overdue:
             with suppress(msgspec.DecodeError):
                 broker, app, address = msgspec.json.decode(stored_as, type=tuple[str, str, str])
                 if broker == target.broker and serves(target.sender, Origin(app, address)):
-                    own.add(stored_as)
-                elif broker == target.broker and seconds > _STRAY:
+                    own_names.add(stored_as)
+                elif broker == target.broker and seconds > _STRAY_AFTER_SECONDS:
                     strays.append(Origin(app, address))
-        target.stranded = any(one.may_be(self._app_name) for one in strays)
+        target.has_stranded = any(stray.may_be_app(self._app_name) for stray in strays)
         if strays:
-            target.strays.failed(strays[0].advice("Tracked"))
+            target.stray_trouble.failed(strays[0].describe_stranded("Tracked"))
         else:
-            target.strays.worked()
-        return own
+            target.stray_trouble.worked()
+        return own_names
 
-    async def _forwarded(self, target: _Target, batch: Sequence[Row], prompt_until: float) -> list[Row]:
-        """Send rows, and return those to be tried again soon. Those that the broker refuses are tried again when they
-        are due."""
-        messages = [restored(row) for row in batch]
-        label = {SEND: new_stamp()}
+    async def _send_batch(self, target: _BrokerState, batch: Sequence[Row], prompt_until: float) -> list[Row]:
+        """Send rows, and return those that may not have reached the broker, to be tried again soon.
+
+        Those that the broker refuses are tried again when they are due.
+        """
+        messages = [restore_message(row) for row in batch]
+        label = {SEND_HEADER: new_stamp()}
         is_late = target.is_behind or asyncio.get_running_loop().time() > prompt_until
         for row, message in zip(batch, messages, strict=True):
             if is_late or isinstance(row, Message):  # only a prompt first send has no label
                 message.headers = message.headers.merged(label)
-        answers = await target.probes.send(batch, messages, partial(self._send_and_keep, target))
-        self._sends += 1
-        target.refusals.note(messages, answers, self._again)
+        errors = await target.throttle.send(batch, messages, partial(self._send_and_renew_refused, target))
+        self._send_count += 1
+        target.refusals.record(messages, errors, self._again)
         return [
-            one for one, error in zip(batch, answers, strict=True) if isinstance(error, Unavailable | OutcomeUnknown)
+            row for row, error in zip(batch, errors, strict=True) if isinstance(error, Unavailable | OutcomeUnknown)
         ]
 
-    async def _send_and_keep(
-        self, target: _Target, rows: Sequence[Row], messages: Sequence[Outgoing]
+    async def _send_and_renew_refused(
+        self, target: _BrokerState, rows: Sequence[Row], messages: Sequence[Outgoing]
     ) -> Sequence[PublishError | None]:
-        """Send messages. One that a full queue refuses may still reach another group, which then acknowledges it. So
-        the store gets that message again under a new receipt, which no group has seen."""
+        """Send messages, and store again those that a full queue refuses.
+
+        Such a message may still reach another group, which then acknowledges it. So the store gets it again under a new
+        receipt, which no group has seen.
+        """
         with reported_by_caller():
-            answers = await target.delays.send(rows, messages)
-        refused = [row for row, answer in zip(rows, answers, strict=True) if is_full(answer)]
+            errors = await target.delay_adjuster.send(rows, messages)
+        refused = [row for row, error in zip(rows, errors, strict=True) if is_queue_full(error)]
         if not refused:
-            return answers
+            return errors
         renewed: list[Outgoing] = []
         for row in refused:
             headers = row.headers.merged({TRACKED: new_stamp()})
@@ -414,11 +456,11 @@ class Tracked(Sender):
             try:
                 await self._tracked.add(target.stored_as, renewed, self._again)
                 await self._tracked.acknowledge([receipt_of(row) for row in refused])
-                return answers
+                return errors
             except BrokerError as error:
                 if not error.transient:
                     raise
-                self._reading.failed(error)
+                self._store_trouble.failed(error)
                 await asyncio.sleep(1.0)
 
     # -- consuming
@@ -436,6 +478,6 @@ class Tracked(Sender):
         return acknowledge
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
-        """See `Component.message_ended`."""
+        """Remove a message that has ended without a success of its handler. See `Component.message_ended`."""
         if self._acknowledger is not None:
-            self._acknowledger.end(message, is_duplicate=outcome is ACK)
+            self._acknowledger.acknowledge_unhandled(message, is_duplicate=outcome is ACK)

@@ -1,4 +1,4 @@
-"""Writes published messages into the outbox."""
+"""A `UnitOfWork` that writes published messages into the outbox, instead of sending them to their broker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from streamfw.outcome import Outcome
 from .outbox import Outbox, row_of
 from .ownership import Origin
 from .store import Emitting
-from .waiting import Waiting
+from .waiting import WaitingMessages
 
 
 class OutboxUnit(UnitOfWork):
@@ -31,7 +31,7 @@ class OutboxUnit(UnitOfWork):
         store: UnitOfWork | Connection,
         broker: str,
         origin: Origin | None = None,
-        waiting: Waiting | None = None,
+        waiting: WaitingMessages | None = None,
         stamped: bool = False,
     ) -> None:
         self._stamped = stamped
@@ -42,7 +42,7 @@ class OutboxUnit(UnitOfWork):
         self._origin = origin
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `UnitOfWork.publish`."""
+        """Store the messages as rows, or emit them into the store's log. Return an error or None for each."""
         if self._waiting is not None and messages and self._waiting.takes(messages[0]):
             return await self._waiting.publish(self.store, messages, self._stamped)
         rows = [row_of(message, self._broker, self._origin, stamped=self._stamped) for message in messages]

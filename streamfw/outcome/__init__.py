@@ -5,9 +5,10 @@ never a handler or middleware.
 
     a handler's result or error  --read-->  one answer per message  --decide-->  one ending per message
 
-- `reading` and `deciding` have the two functions. Neither does I/O or logs.
+- `reading` and `verdicts` have the two functions. An *answer* is the outcome or error that the handler gave for a
+  message. An *ending* is the outcome that the subscriber's options make of it. Neither does I/O or logs.
 - `policy` keeps what a subscriber remembers between calls, and reports the final verdict. The workers use it.
-- `asking` is for the layers within a call, which must know whether to keep the handler's writes.
+- `call_result` is for the layers within a call, which must know whether to keep the handler's writes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from streamfw.errors import (
     BrokerError,
 )
 from streamfw.errors.tracebacks import summary_of
-from streamfw.util.advice import no_seconds
+from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import seconds_of
 
 __all__ = [
@@ -74,7 +75,7 @@ class Retry(Outcome):
         try:
             is_in_range = after is None or 0 <= after < 10**9
         except TypeError:
-            raise no_seconds("Retry(after=..)", after) from None
+            raise not_seconds_error("Retry(after=..)", after) from None
         if not is_in_range:
             raise ValueError(f"Retry(after={after!r}): seconds from now, from 0 to less than 1e9 (31 years)")
         super().__init__(after)
@@ -104,7 +105,7 @@ class DeadLetter(Outcome):
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
-        self.reason = _fit_for_a_header(str(reason))
+        self.reason = _to_header_text(str(reason))
         self.error_type = type(self).__name__
 
 
@@ -138,7 +139,7 @@ class NotYet(Release):
 
 
 class Alone(NotYet):
-    """The message runs again at once, in a batch of its own."""
+    """Run the message again at once, in a batch of its own. Only used by the runtime."""
 
     def __init__(self) -> None:
         super().__init__(0.0)
@@ -171,11 +172,11 @@ class Backoff(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         for option, seconds in (("first", self.first), ("max", self.max)):
             if not hasattr(seconds, "__float__"):
-                raise no_seconds(f"Backoff({option}=..)", seconds)
+                raise not_seconds_error(f"Backoff({option}=..)", seconds)
         if not (0 <= self.first <= self.max < 10**9 and 1 <= self.factor < math.inf):
             raise ValueError(f"{self!r}: 0 <= first <= max < 1e9 seconds and a factor of 1 or more are needed")
 
-    def _whole(self, attempt: int) -> float:
+    def _delay_without_jitter(self, attempt: int) -> float:
         try:
             return min(self.max, self.first * float(self.factor) ** max(attempt - 1, 0))
         except OverflowError:  # float overflow, far above the maximum
@@ -185,38 +186,38 @@ class Backoff(msgspec.Struct, frozen=True, kw_only=True):
         """Return the longest pause between two of `attempts`, in seconds. None: any number of attempts."""
         if attempts is None:
             return self.max if self.first > 0 and self.factor > 1 else self.first
-        return self._whole(attempts - 1) if attempts > 1 else 0.0
+        return self._delay_without_jitter(attempts - 1) if attempts > 1 else 0.0
 
     def together(self, attempts: int, enough: float) -> float:
         """Return the sum of the longest pauses between `attempts`, in seconds. Stops counting above `enough`."""
         total = 0.0
         for attempt in range(1, attempts):
-            total += self._whole(attempt)
+            total += self._delay_without_jitter(attempt)
             if total > enough or not total:
                 break
         return total
 
     def pause(self, attempt: int) -> float:
         """Return the seconds to wait after the failed `attempt`. 1 is the first delivery."""
-        pause = self._whole(attempt)
+        pause = self._delay_without_jitter(attempt)
         return pause * random.uniform(0.5, 1.0) if self.jitter else pause
 
 
-def dead_letter(error: BaseException, kind: type[DeadLetter] = DeadLetter) -> DeadLetter:
+def dead_letter(error: BaseException, cls: type[DeadLetter] = DeadLetter) -> DeadLetter:
     """Return a dead letter for `error` with its type and at most 1 kB of its message, without passwords."""
-    outcome = kind(summary_of(error))
+    outcome = cls(summary_of(error))
     outcome.error_type = type(error).__qualname__
     return outcome
 
 
-def with_details(letter: DeadLetter, details: Mapping[str, str]) -> DeadLetter:
-    """Return a copy of `letter` with further headers."""
-    copy = type(letter).__new__(type(letter), *letter.args)
-    vars(copy).update(vars(letter), details={**letter.details, **details})
+def with_details(outcome: DeadLetter, details: Mapping[str, str]) -> DeadLetter:
+    """Return a copy of `outcome` with further headers."""
+    copy = type(outcome).__new__(type(outcome), *outcome.args)
+    vars(copy).update(vars(outcome), details={**outcome.details, **details})
     return copy
 
 
-def _fit_for_a_header(text: str) -> str:
+def _to_header_text(text: str) -> str:
     """Return at most 1 kB that every broker accepts: UTF-8 without NUL and lone surrogates."""
     encoded = text[:1024].replace("\0", "\\0").encode(errors="backslashreplace")
     return encoded[:1024].decode(errors="ignore")

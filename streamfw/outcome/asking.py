@@ -1,4 +1,8 @@
-"""Tells the layers within a call what the verdict on a result will be, if no layer further out changes the result.
+"""Predicts the verdict on a handler's result, for the layers within the call that must commit or roll back.
+
+Transactions, providers and ORMs end before the worker decides. They use these functions to learn whether the handler's
+writes are kept, assuming that no layer further out changes the result. An *answer* is the outcome or error that the
+result gives for one message; see `reading`.
 
 All functions raise what `read` raises.
 """
@@ -18,7 +22,7 @@ from streamfw.message import Message, MessageBatch
 from streamfw.outcome import Ack, Alone
 
 from .deciding import Options, decide
-from .reading import MAY_SUCCEED, Answer, is_plain, read
+from .reading import MAY_SUCCEED, Answer, is_plain_batch_result, read
 
 T = TypeVar("T")
 
@@ -27,7 +31,7 @@ class BatchCall(msgspec.Struct, frozen=True):
     """The worker's call of a batch handler.
 
     `undone` has the messages that have not failed, but whose writes were rolled back with another's failure, by their
-    `id`. They would look like successes if middleware repeated only the failed messages, or replaced their errors.
+    ``id()``. They would look like successes if middleware repeated only the failed messages, or replaced their errors.
     """
 
     options: Options
@@ -35,62 +39,70 @@ class BatchCall(msgspec.Struct, frozen=True):
 
 
 BATCH_CALL: Final[ContextVar[BatchCall]] = ContextVar("streamfw_batch_call")
-_BATCH: Final[ContextVar[tuple[MessageBatch, bool]]] = ContextVar("streamfw_batch")  # see `noting_batch`
+# The batch that the handler has got, and whether there is middleware around it; see `with_batch_recorded`.
+_INNERMOST_BATCH: Final[ContextVar[tuple[MessageBatch, bool]]] = ContextVar("streamfw_batch")
 
 
-def messages_of(given: Message | MessageBatch) -> Sequence[Message]:
+def messages_of(message_or_batch: Message | MessageBatch) -> Sequence[Message]:
     """Return the messages of a call."""
-    return given.messages if isinstance(given, MessageBatch) else (given,)
+    return message_or_batch.messages if isinstance(message_or_batch, MessageBatch) else (message_or_batch,)
 
 
-def answers_for(given: Message | MessageBatch | None, result: object) -> list[Answer]:
-    """Read the result of a call."""
-    return read(result, len(given.messages) if isinstance(given, MessageBatch) else None)
+def answers_for(message_or_batch: Message | MessageBatch | None, result: object) -> list[Answer]:
+    """Return one answer for each message of a call."""
+    return read(result, len(message_or_batch.messages) if isinstance(message_or_batch, MessageBatch) else None)
 
 
-def before_middleware(given: Message | MessageBatch | None, result: object) -> object:
-    """Return None for a plain value, and any other result as it is. A batch cannot end with such a value, but
-    middleware further out may still make outcomes of it."""
-    if isinstance(given, MessageBatch) and is_plain(result, len(given.messages)):
+def without_plain_value(message_or_batch: Message | MessageBatch | None, result: object) -> object:
+    """Return None if the result of a batch is a plain value, and any other result as it is.
+
+    A batch cannot end with such a value, but middleware further out may still make outcomes of it.
+    """
+    if isinstance(message_or_batch, MessageBatch) and is_plain_batch_result(result, len(message_or_batch.messages)):
         return None
     return result
 
 
-def said_successes(given: Message | MessageBatch | None, result: object) -> list[bool]:
+def own_successes(message_or_batch: Message | MessageBatch | None, result: object) -> list[bool]:
     """Return for each message of a call whether its own answer is a success. None stands for any single message."""
-    return [answer.is_success for answer in answers_for(given, result)]
+    return [answer.is_success for answer in answers_for(message_or_batch, result)]
 
 
-def successes(given: Message | MessageBatch | None, result: object) -> list[bool]:
+def final_successes(message_or_batch: Message | MessageBatch | None, result: object) -> list[bool]:
     """Return for each message of a call whether it succeeds, which also depends on the others."""
-    said = said_successes(given, result)
-    if not isinstance(given, MessageBatch) or all(said) or not any(said):
-        return said
+    own = own_successes(message_or_batch, result)
+    if not isinstance(message_or_batch, MessageBatch) or all(own) or not any(own):
+        return own
     call = BATCH_CALL.get(None)
-    options = Options(transactional=given.unit is not None) if call is None else call.options
-    return [ending.succeeded for ending in decide(options, given.messages, answers_for(given, result))]
+    options = Options(transactional=message_or_batch.unit is not None) if call is None else call.options
+    return [
+        ending.succeeded for ending in decide(options, message_or_batch.messages, answers_for(message_or_batch, result))
+    ]
 
 
-def keeps_writes(given: Message | MessageBatch | None, result: object) -> bool:
+def keeps_writes(message_or_batch: Message | MessageBatch | None, result: object) -> bool:
     """Return whether the transaction and the providers of a call commit."""
-    return result is None or any(successes(given, result))
+    return result is None or any(final_successes(message_or_batch, result))
 
 
-def note_undone(messages: Iterable[Message]) -> None:
-    """See `BatchCall.undone`."""
+def record_undone(messages: Iterable[Message]) -> None:
+    """Record that the writes of these messages were rolled back, although they have not failed."""
     if (call := BATCH_CALL.get(None)) is not None:
         call.undone.update((id(message), message) for message in messages)
 
 
-def note_called(messages: Iterable[Message]) -> None:
-    """Note that the writes of these messages are made again."""
+def clear_undone(messages: Iterable[Message]) -> None:
+    """Remove these messages from `BatchCall.undone`, because their writes are made again."""
     if (call := BATCH_CALL.get(None)) is not None and call.undone:
         for message in messages:
             call.undone.pop(id(message), None)
 
 
-async def repeating_undone(batch: MessageBatch, call_next: Callable[[MessageBatch], Awaitable[object]]) -> object:
-    """Middleware around the user's. It lets a message run alone that would succeed without its writes."""
+async def repeat_undone_alone(batch: MessageBatch, call_next: Callable[[MessageBatch], Awaitable[object]]) -> object:
+    """Give the outcome `Alone` to each message that would succeed although its writes were rolled back.
+
+    This is a middleware around those of the user.
+    """
     try:
         result = await call_next(batch)
     except MAY_SUCCEED as raised:
@@ -98,91 +110,93 @@ async def repeating_undone(batch: MessageBatch, call_next: Callable[[MessageBatc
     undone = BATCH_CALL.get().undone
     if not undone or len(batch.messages) == 1:
         return result
-    ids = {message.message_id for message in undone.values()}  # middleware may have passed on copies
-    said = [answer.said for answer in answers_for(batch, result)]
-    for index, succeeds in enumerate(successes(batch, result)):
-        if succeeds and batch.messages[index].message_id in ids:
-            said[index] = Alone()
-            result = said
+    undone_ids = {message.message_id for message in undone.values()}  # middleware may have passed on copies
+    outcomes = [answer.outcome_or_error for answer in answers_for(batch, result)]
+    for index, succeeds in enumerate(final_successes(batch, result)):
+        if succeeds and batch.messages[index].message_id in undone_ids:
+            outcomes[index] = Alone()
+            result = outcomes
     return result
 
 
-def noting_batch(
+def with_batch_recorded(
     call: Callable[[MessageBatch], Awaitable[T]], has_middleware: bool
 ) -> Callable[[MessageBatch], Awaitable[T]]:
-    """Return the innermost call of a batch handler, so that `reason_to_undo` knows what middleware has passed on."""
+    """Wrap the innermost call of a batch handler, so that `reason_to_undo` knows what middleware has passed on."""
 
-    async def call_noted(batch: MessageBatch) -> T:
-        note_called(batch.messages)
-        token = _BATCH.set((batch, has_middleware))
+    async def record_and_call(batch: MessageBatch) -> T:
+        clear_undone(batch.messages)
+        token = _INNERMOST_BATCH.set((batch, has_middleware))
         try:
             return await call(batch)
         finally:
-            _BATCH.reset(token)
+            _INNERMOST_BATCH.reset(token)
 
-    return call_noted
+    return record_and_call
 
 
 def reason_to_undo(result: object) -> BaseException | None:
     """Return the exception that rolls back the writes of the running handler, or None if they are kept."""
-    batch, has_middleware = _BATCH.get((None, False))
-    if keeps_writes(batch, before_middleware(batch, result) if has_middleware else result):
+    batch, has_middleware = _INNERMOST_BATCH.get((None, False))
+    if keeps_writes(batch, without_plain_value(batch, result) if has_middleware else result):
         return None
     if isinstance(result, BaseException):
         return result
-    return next((answer.said for answer in answers_for(batch, result) if not answer.is_success), None)
+    return next((answer.outcome_or_error for answer in answers_for(batch, result) if not answer.is_success), None)
 
 
-def as_success(raised: Exception) -> Exception:
+def reraise_unless_success(raised: Exception) -> Exception:
     """Return what the running handler has raised if its writes are kept, and otherwise raise it again."""
     if reason_to_undo(raised) is not None:
         raise raised
     return raised
 
 
-async def in_providers(scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]) -> object:
-    """Call `handler` in the `scope` of its providers, which get an exception unless its writes are kept. They can fail
-    the call with an error of their own, but cannot swallow a failure."""
-    ended = _Ended()
+async def call_in_providers(scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]) -> object:
+    """Call `handler` in the `scope` of its providers, which get an exception unless its writes are kept.
+
+    They can fail the call with an error of their own, but cannot swallow a failure.
+    """
+    handler_result = _HandlerResult()
     try:
         async with scope as entered:
-            await ended.run(partial(handler, entered))
+            await handler_result.run(partial(handler, entered))
     except BaseException as error:
-        if error is not ended.reason:
+        if error is not handler_result.undo_reason:
             raise
-    return ended.pass_on()
+    return handler_result.return_or_raise()
 
 
-class _Ended:
-    """The result of a handler, while its providers end."""
+class _HandlerResult:
+    """Keeps what a handler has returned or raised, while its providers clean up."""
 
-    reason: BaseException | None = None
+    undo_reason: BaseException | None = None
     _result: object = None
     _raised: BaseException | None = None
 
     async def run(self, handler: Callable[[], Awaitable[object]]) -> None:
-        """Call `handler`, and raise the `reason` to undo its writes."""
+        """Call `handler`, and raise the `undo_reason` to undo its writes."""
         try:
             await self._call(handler)
-            self.reason = reason_to_undo(self._result)
-            batch, _ = _BATCH.get((None, False))
-            if self.reason is not None and batch is not None:
-                note_undone(compress(batch.messages, said_successes(batch, self._result)))
+            self.undo_reason = reason_to_undo(self._result)
+            batch, _ = _INNERMOST_BATCH.get((None, False))
+            if self.undo_reason is not None and batch is not None:
+                record_undone(compress(batch.messages, own_successes(batch, self._result)))
         except BaseException as error:
-            self.reason = error
+            self.undo_reason = error
             self._raised = error
-        if self.reason is not None:
-            raise self.reason
+        if self.undo_reason is not None:
+            raise self.undo_reason
 
     async def _call(self, handler: Callable[[], Awaitable[object]]) -> None:
         try:
             self._result = await handler()
         except MAY_SUCCEED as raised:
             self._result = raised
-            if not isinstance(raised, Ack):  # which is returned, so that the session of a middleware commits too
+            if not isinstance(raised, Ack):  # an `Ack` is returned, so that the session of a middleware commits too
                 self._raised = raised
 
-    def pass_on(self) -> object:
+    def return_or_raise(self) -> object:
         """Return or raise what the handler did."""
         try:
             if self._raised is not None:
@@ -190,6 +204,6 @@ class _Ended:
             return self._result
         finally:
             # Their tracebacks refer to this object.
-            self.reason = None
+            self.undo_reason = None
             self._result = None
             self._raised = None

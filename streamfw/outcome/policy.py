@@ -1,4 +1,8 @@
-"""Gives the workers of one subscriber their verdicts, and reports the final ones."""
+"""Gives the workers of one subscriber their verdicts, and reports the final ones.
+
+`read` and `decide` are pure functions. `Policy` adds what must be remembered between calls, and the reporting. An
+`Ending` is the outcome of one message with its reasons, and a verdict has one for each message of a call.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from typing import Final, TypeAlias, TypedDict
 from msgspec.structs import replace
 
 from streamfw.errors.task_methods import explain_task_method
-from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
+from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.errors.unawaited import blame_for_missing_await, warn_of_unused_work
 from streamfw.message import ERROR_PLACE, TRACEBACK, Message
 from streamfw.outcome import ACK, SETTLED, Alone, Backoff, DeadLetter, ErrorRule, Outcome, Release, Retry, with_details
@@ -20,12 +24,15 @@ from .deciding import Ending, Options, Verdict, decide, rule_for
 from .reading import is_value, read
 
 logger = logging.getLogger("streamfw")
-REMEMBERED: Final = 10_000  # messages; a source may take back one that was to come again
-Told: TypeAlias = Callable[[Message, BaseException | None, Outcome, bool], None]
+# A limit is needed, because a source may reclaim a message that was to run again.
+MAX_REMEMBERED_MESSAGES: Final = 10_000
+FailureCallback: TypeAlias = Callable[[Message, BaseException | None, Outcome, bool], None]
 
 
 class CallOptions(TypedDict, total=False):
-    """Options that replace those of a subscriber for one call of its handler, which runs many kinds of work."""
+    """Options that replace those of a subscriber for one call of its handler, if that handler runs many kinds
+    of work.
+    """
 
     attempts: int | None
     backoff: Backoff
@@ -40,7 +47,8 @@ class Policy:
     - `tracebacks`: whether dead letters keep the traceback of their error.
     - `handler`: the function that is named as the place of a missing ``await``.
 
-    `suspects`: the ids of the messages that run alone next. `witness`: a test app's function for every final ending.
+    `suspects`: the ids of the messages that run alone next. `witness`: a test app's callback, which gets every final
+    ending.
     """
 
     __slots__ = (
@@ -61,14 +69,14 @@ class Policy:
         backoff: Backoff | None = None,
         on_error: Mapping[type[BaseException], ErrorRule] | None = None,
         dead_letter: bool = True,
-        told: Told | None = None,
+        told: FailureCallback | None = None,
         tracebacks: bool = True,
         handler: Callable[..., object] | None = None,
     ) -> None:
         self.attempts = attempts
         self.suspects: set[str] = set()
         self.witness: Callable[[Ending, Outcome], None] | None = None
-        self._outages: dict[str, int] = {}
+        self._outages: dict[str, int] = {}  # how often a broker's trouble has failed a message, by its id
         self._options = Options(
             attempts=attempts,
             backoff=backoff or Backoff(),
@@ -103,7 +111,7 @@ class Policy:
 
     def options_of_batch(self, transactional: bool, retries_hold_key: bool) -> Options:
         """Return the options for one call of a batch handler."""
-        rules = [(kind, _consistent(rule)) for kind, rule in self._options.rules]
+        rules = [(cls, _memoize_rule(rule)) for cls, rule in self._options.rules]
         return replace(self._options, rules=rules, transactional=transactional, retries_hold_key=retries_hold_key)
 
     def verdict(self, options: Options, messages: Sequence[Message], result: object, size: int | None) -> Verdict:
@@ -113,8 +121,8 @@ class Policy:
         except Exception as mistake:
             answers = read(mistake, size)
         for answer in answers:
-            if not isinstance(answer.said, Outcome):
-                explain_task_method(answer.said)
+            if not isinstance(answer.outcome_or_error, Outcome):
+                explain_task_method(answer.outcome_or_error)
         if isinstance(result, Outcome):
             result.__traceback__ = None  # it would grow if a handler always raised the same one
         return decide(options, messages, answers)
@@ -127,12 +135,13 @@ class Policy:
             if self.witness is not None:
                 self.witness(ending, outcome)
             outcomes.append(outcome)
-        split = next((ending for ending in endings if isinstance(ending.outcome, Alone)), None)
-        if split is not None and self._told is not None:  # once for the batch
-            self._told(split.message, split.error, split.outcome, split.by_rule)
+        split_ending = next((ending for ending in endings if isinstance(ending.outcome, Alone)), None)
+        if split_ending is not None and self._told is not None:  # once for the batch
+            self._told(split_ending.message, split_ending.error, split_ending.outcome, split_ending.by_rule)
         return outcomes
 
     def _conclude_failure(self, ending: Ending) -> Outcome:
+        """Remember and report an ending that is no success. Return its outcome, with the details of its error."""
         self._remember(ending)
         outcome = ending.outcome
         # A raised outcome has tracebacks, whose frames refer to the message.
@@ -142,28 +151,32 @@ class Policy:
         if isinstance(outcome, Release):
             return outcome
         if ending.error is not None:
-            outcome = self._described(outcome, ending.error)
+            outcome = self._with_error_details(outcome, ending.error)
             self._warn_of_former_rule(ending.error)
         if self._told is not None:
             self._told(ending.message, ending.error, outcome, ending.by_rule)
         return outcome
 
     def _remember(self, ending: Ending) -> None:
-        identity = ending.message.message_id
+        """Remember that the message runs alone next, or that an outage has failed it once more."""
+        message_id = ending.message.message_id
         if ending.alone:
-            if len(self.suspects) > REMEMBERED:
+            if len(self.suspects) > MAX_REMEMBERED_MESSAGES:
                 self.suspects.clear()
-            self.suspects.add(identity)
+            self.suspects.add(message_id)
         if ending.in_outage:
-            self._outages[identity] = self._outages.pop(identity, 0) + 1
-            if len(self._outages) > REMEMBERED:
+            self._outages[message_id] = self._outages.pop(message_id, 0) + 1
+            if len(self._outages) > MAX_REMEMBERED_MESSAGES:
                 del self._outages[next(iter(self._outages))]
 
-    def _described(self, outcome: Outcome, error: BaseException) -> Outcome:
-        """Return a copy of a retry or dead letter that tells of `error`. A rule may give all messages one outcome."""
+    def _with_error_details(self, outcome: Outcome, error: BaseException) -> Outcome:
+        """Return a copy of a retry or dead letter that describes `error`.
+
+        It must be a copy, because a rule may give all messages the same outcome object.
+        """
         if self._handler is not None:
             blame_for_missing_await(error, self._handler)
-        place = place_of(error)
+        place = error_location(error)
         if isinstance(outcome, Retry):
             retry = Retry(outcome.after, counted=outcome.counted)
             retry.error = one_line(summary_of(error, 300)) + (f" at {place}" if place else "")
@@ -176,8 +189,9 @@ class Policy:
         return with_details(outcome, details)
 
     def _warn_of_former_rule(self, error: BaseException) -> None:
-        rule, judged = rule_for(self._options, error)
-        if rule is not None and judged is not error and not self._warned_of_refusal:
+        """Warn once if a rule applies only because errors of a commit were a `BrokerRefused` in earlier releases."""
+        rule, matched_error = rule_for(self._options, error)
+        if rule is not None and matched_error is not error and not self._warned_of_refusal:
             self._warned_of_refusal = True
             logger.warning(
                 "on_error: the rule for %s was applied to an error of a commit, which is now a %s.%s: name that class",
@@ -187,16 +201,19 @@ class Policy:
             )
 
 
-def _consistent(rule: ErrorRule) -> ErrorRule:
-    """Return a rule that judges each error once. Providers ask before the worker does, and must get its verdict."""
+def _memoize_rule(rule: ErrorRule) -> ErrorRule:
+    """Return a rule that judges each error once.
+
+    Providers need the verdict before the worker does, and must get the same one.
+    """
     if isinstance(rule, type | Outcome):
         return rule
-    known: dict[int, tuple[BaseException, Outcome]] = {}  # with the error, so that its id stays unique
+    outcome_by_error: dict[int, tuple[BaseException, Outcome]] = {}  # with the error, so that its id stays unique
 
     @wraps(rule, updated=())
     def judge_once(error: BaseException) -> Outcome:
-        if id(error) not in known:
-            known[id(error)] = error, rule(error)
-        return known[id(error)][1]
+        if id(error) not in outcome_by_error:
+            outcome_by_error[id(error)] = error, rule(error)
+        return outcome_by_error[id(error)][1]
 
     return judge_once

@@ -1,4 +1,8 @@
-"""Reads the result of a call as one answer per message. A raised exception is read like a returned one."""
+"""Reads the result of a handler's call as one `Answer` per message: the outcome or error that it gives for it.
+
+A raised exception is read like a returned one. A batch handler may answer for its whole call, or for each *element*,
+with a list or a `PartialFailure`. `decide` then makes the verdict from the answers.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from streamfw.errors import PartialFailure
-from streamfw.errors.unawaited import ACCEPTED, refuse_coroutines
+from streamfw.errors.unawaited import CHECKED_TYPES, refuse_coroutines
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome
 
 MAY_SUCCEED: Final = (Ack, PartialFailure)
@@ -18,24 +22,25 @@ DELIBERATE: Final = (Outcome, PartialFailure)
 """The exceptions that a handler raises as its result."""
 _OF_CALL: Final = "_streamfw_of_call"  # set on a `PartialFailure` that stands for an error of a whole call
 
-Origin: TypeAlias = Literal["call", "element", "runtime"]
+AnswerOrigin: TypeAlias = Literal["call", "element", "runtime"]
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """The outcome or error that was `said` about one message.
+    """The outcome or error that a call has given for one message.
 
-    `origin`: the handler said it of its whole ``"call"``, or of this ``"element"`` of its batch. Or the ``"runtime"``
-    said it, without calling the handler. `members`: the exceptions in `said`, if that is a group.
+    - `origin`: the handler gave it for its whole ``"call"``, or for this ``"element"`` of its batch. Or the
+      ``"runtime"`` gave it, without calling the handler.
+    - `members`: the exceptions in it, if it is an exception group.
     """
 
-    said: BaseException
-    origin: Origin = "call"
+    outcome_or_error: BaseException
+    origin: AnswerOrigin = "call"
     members: tuple[BaseException, ...] = ()
 
     @property
     def is_success(self) -> bool:
         """Whether the handler has done its work. A group never has, because it has cancelled other tasks."""
-        return isinstance(self.said, Ack) or self.said is SETTLED
+        return isinstance(self.outcome_or_error, Ack) or self.outcome_or_error is SETTLED
 
 
 SUCCESS: Final = Answer(ACK)
@@ -52,44 +57,47 @@ def read(result: object, size: int | None = None) -> list[Answer]:
     replace the result: its coroutines are closed now, so a second reading would miss the mistake.
     """
     if size is None:
-        return [_answer(result, "call")]
+        return [_to_answer(result, "call")]
     if isinstance(result, PartialFailure):
-        origin: Origin = "call" if _OF_CALL in vars(result) else "element"
-        return _answers_of_elements(_elements_of(result, size), origin)
+        origin: AnswerOrigin = "call" if _OF_CALL in vars(result) else "element"
+        return _answers_of_elements(_expand_partial_failure(result, size), origin)
     if result is None or not is_value(result):
-        return [_answer(result, "call")] * size
+        return [_to_answer(result, "call")] * size
     if not isinstance(result, list | tuple) or len(result) != size:
         refuse_coroutines(result)
         raise TypeError(f"a batch handler returns None or one outcome per element ({size}), not {result!r:.200}")
     return _answers_of_elements(result, "runtime" if isinstance(result, Uncalled) else "element")
 
 
-def _elements_of(partial: PartialFailure, size: int) -> list[object]:
-    wrong = [index for index in partial.errors if index not in range(size)]
-    if wrong:
-        raise IndexError(f"PartialFailure names the elements {wrong} of a batch of {size}")
-    return [partial.errors.get(index) for index in range(size)]
+def _expand_partial_failure(failure: PartialFailure, size: int) -> list[object]:
+    out_of_range = [index for index in failure.errors if index not in range(size)]
+    if out_of_range:
+        raise IndexError(f"PartialFailure names the elements {out_of_range} of a batch of {size}")
+    return [failure.errors.get(index) for index in range(size)]
 
 
-def _answers_of_elements(elements: Sequence[object], origin: Origin) -> list[Answer]:
+def _answers_of_elements(elements: Sequence[object], origin: AnswerOrigin) -> list[Answer]:
     for element in elements:
-        if element is not None and not is_explicit(element):
+        if element is not None and not is_outcome_or_error(element):
             refuse_coroutines(elements)
             raise TypeError(f"the outcome of an element is None, an outcome or an exception, not {element!r:.200}")
-    return [SUCCESS if element is None else _answer(element, origin) for element in elements]
+    return [SUCCESS if element is None else _to_answer(element, origin) for element in elements]
 
 
-def _answer(result: object, origin: Origin) -> Answer:
-    said = as_outcome(result) or result
-    if isinstance(said, BaseExceptionGroup):
-        return Answer(said, origin, tuple(_members_of(said)))
-    if isinstance(said, BaseException):
-        return Answer(said, origin)
+def _to_answer(result: object, origin: AnswerOrigin) -> Answer:
+    outcome_or_error = as_outcome(result) or result
+    if isinstance(outcome_or_error, BaseExceptionGroup):
+        return Answer(outcome_or_error, origin, tuple(_members_of(outcome_or_error)))
+    if isinstance(outcome_or_error, BaseException):
+        return Answer(outcome_or_error, origin)
     return SUCCESS
 
 
 def _members_of(error: object) -> Iterator[BaseException]:
-    """In a group, a `PartialFailure` stands for its errors. It does not mean that the other messages are done."""
+    """Yield the exceptions in a group, however deeply they are nested.
+
+    In a group, a `PartialFailure` stands for its errors. It does not mean that the other messages are done.
+    """
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
             yield from _members_of(member)
@@ -100,7 +108,7 @@ def _members_of(error: object) -> Iterator[BaseException]:
         yield error
 
 
-def is_explicit(result: object) -> bool:
+def is_outcome_or_error(result: object) -> bool:
     """Return whether a result is an outcome or an error."""
     return isinstance(result, BaseException) or (isinstance(result, type) and issubclass(result, Outcome))
 
@@ -108,11 +116,11 @@ def is_explicit(result: object) -> bool:
 def is_value(result: object) -> bool:
     """Return whether a result is neither an outcome nor an error. Raises `TypeError` if it lacks an ``await``."""
     if isinstance(result, (BaseException, type)):
-        return not is_explicit(result)
+        return not is_outcome_or_error(result)
     if isinstance(result, (list, tuple)):
         if result and type(result[0]) is CoroutineType:
             refuse_coroutines(result)
-    elif type(result) not in ACCEPTED and hasattr(type(result), "__await__"):
+    elif type(result) not in CHECKED_TYPES and hasattr(type(result), "__await__"):
         refuse_coroutines(result)
     return True
 
@@ -121,8 +129,8 @@ def as_outcome(result: object) -> Outcome | None:
     """Return the outcome if a result is one, or the class of one. Raises like `is_value`."""
     if is_value(result):
         return None
-    said = result() if isinstance(result, type) else result
-    return said if isinstance(said, Outcome) else None
+    instance = result() if isinstance(result, type) else result
+    return instance if isinstance(instance, Outcome) else None
 
 
 def is_outcome(result: object) -> bool:
@@ -130,16 +138,16 @@ def is_outcome(result: object) -> bool:
     return as_outcome(result) is not None
 
 
-def is_plain(result: object, size: int) -> bool:
+def is_plain_batch_result(result: object, size: int) -> bool:
     """Return whether the result of a batch is a value that gives its messages no answers. Raises like `is_value`."""
     if not is_value(result):
         return False
     if not isinstance(result, list | tuple) or len(result) != size:
         return True
-    return any(element is not None and not is_explicit(element) for element in result)
+    return any(element is not None and not is_outcome_or_error(element) for element in result)
 
 
-def names_elements(result: object) -> bool:
+def is_per_element(result: object) -> bool:
     """Return whether the result of a batch gives each message an answer of its own."""
     return isinstance(result, list | tuple | PartialFailure)
 
@@ -157,9 +165,11 @@ def returned_for_whole_batch(result: object, kept: Sequence[int], size: int) -> 
 
 
 def raised_for_whole_batch(result: object, kept: Sequence[int]) -> PartialFailure:
-    """Do the same for a result that was raised."""
+    """Translate a raised result for the messages at the indices `kept` to a `PartialFailure` of their whole batch."""
     answers = dict(zip(kept, read(result, len(kept)), strict=True))
-    whole = PartialFailure({index: answer.said for index, answer in answers.items() if answer is not SUCCESS})
+    failure = PartialFailure(
+        {index: answer.outcome_or_error for index, answer in answers.items() if answer is not SUCCESS}
+    )
     if not any(answer.origin == "element" for answer in answers.values()):
-        vars(whole)[_OF_CALL] = True
-    return whole
+        vars(failure)[_OF_CALL] = True
+    return failure

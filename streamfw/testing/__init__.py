@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ["NotSettled", "Published", "Received", "SyncTestApp", "TestApp"]
 
-_PLACES = {
+_MODULE_BY_NAME = {
     "NotSettled": "._work",
     "Published": "._records",
     "Received": "._records",
@@ -24,13 +24,13 @@ _PLACES = {
 }
 
 
-def _attribute(name: str) -> object:
-    if name not in _PLACES:
+def _import_lazily(name: str) -> object:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_PLACES[name], __name__), name)
+    return getattr(import_module(_MODULE_BY_NAME[name], __name__), name)
 
 
 if not TYPE_CHECKING:  # or type checkers would accept a misspelt import
-    __getattr__ = _attribute
+    __getattr__ = _import_lazily

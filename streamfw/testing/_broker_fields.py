@@ -11,14 +11,15 @@ from streamfw.config.brokers import schemes
 from streamfw.contracts.routing import ROUTING_KEY, routing_key_of
 from streamfw.errors import Unsupported
 from streamfw.memory.source import MemoryDelivery, MemorySource
-from streamfw.memory.store import Stored
+from streamfw.memory.store import StoredMessage
 from streamfw.message import Headers, Outgoing
 
-_SCHEMES: Final = ("kafka", "amqp", "memory")  # memory is the broker of an app whose URL comes only in production
+# Memory is the broker of an app whose URL comes only in production.
+_SCHEMES_WITH_FIELDS: Final = ("kafka", "amqp", "memory")
 
 
 class Arrival(NamedTuple):
-    """The name that a message was published to, and the number of earlier messages of the name that it has reached."""
+    """The name that a message was published to, and its offset: how many earlier messages its queue has had."""
 
     name: str
     offset: int
@@ -26,11 +27,14 @@ class Arrival(NamedTuple):
 
 def has_fields(url: str, subscription: Subscription) -> bool:
     """Return whether the messages of a subscription on the broker at `url` may have these fields in production."""
-    return url.lower().startswith(_SCHEMES) or isinstance(subscription.source, Routed)
+    return url.lower().startswith(_SCHEMES_WITH_FIELDS) or isinstance(subscription.source, Routed)
 
 
 class DeliveryWithFields(MemoryDelivery, gc=False, kw_only=True):
-    """`exchange` is empty for a message that was published straight to its queue."""
+    """A delivery from memory with the fields of Kafka and RabbitMQ.
+
+    `exchange` is empty for a message that was published straight to its queue.
+    """
 
     offset: int
     exchange: str
@@ -44,34 +48,38 @@ class DeliveryWithFields(MemoryDelivery, gc=False, kw_only=True):
 
     @property
     def properties(self) -> object:
-        """The AMQP properties. A handler that asks for them has imported RabbitMQ's package."""
+        """The AMQP properties. A handler that reads them has imported RabbitMQ's package."""
         sent = Outgoing(name=self.name, body=b"", message_id=self.message_id, key=self.key, headers=self.headers)
         return schemes()["amqp"].load().properties_in_tests(sent, self.timestamp)
 
 
 class SourceWithFields(MemorySource):
-    """Set `subscription`, and the `arrivals` by a message's number and queue, before the first fetch."""
+    """A memory source whose deliveries have these fields.
+
+    Set `subscription`, and the `arrivals` by a message's number and queue, before the first fetch.
+    """
 
     subscription: Subscription
     arrivals: dict[tuple[int, str], Arrival]
 
-    def _hand_out(self, taken: list[Stored]) -> list[MemoryDelivery]:
+    def _make_deliveries(self, messages: list[StoredMessage]) -> list[MemoryDelivery]:
         deliveries: list[MemoryDelivery] = []
-        for plain in super()._hand_out(taken):
-            name, offset = self.arrivals[plain.stored.seq, plain.name]
+        for original in super()._make_deliveries(messages):
+            name, offset = self.arrivals[original.stored.seq, original.name]
             exchange = name if self._is_exchange(name) else ""
-            fields = msgspec.structs.asdict(plain)
-            routed_by = routing_key_of(name, plain.key, plain.headers)
+            fields = msgspec.structs.asdict(original)
+            routed_by = routing_key_of(name, original.key, original.headers)
             delivery = DeliveryWithFields(**fields, offset=offset, exchange=exchange, routed_by=routed_by)
-            if ROUTING_KEY in plain.headers:
-                delivery.raw_headers = Headers(pair for pair in plain.headers.pairs if pair[0] != ROUTING_KEY)
+            if ROUTING_KEY in original.headers:
+                delivery.raw_headers = Headers(pair for pair in original.headers.pairs if pair[0] != ROUTING_KEY)
             if getattr(self.subscription.source, "keeps_names", False):  # as a wildcard of NATS does
                 delivery.name = name
-            self._out[plain.tag] = delivery
+            self._in_flight[original.tag] = delivery
             deliveries.append(delivery)
         return deliveries
 
     def _is_exchange(self, name: str) -> bool:
+        """Return whether the name of a publish counts as an exchange, and not as the subscription's own queue."""
         source = self.subscription.source
         try:
             return not isinstance(source, Routed) or source.route(name) is not None

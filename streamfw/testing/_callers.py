@@ -1,4 +1,7 @@
-"""Follows ``publish(.., using=)`` on live brokers. The caller commits unseen, so the store is asked afterwards."""
+"""Lets a `TestApp` on live brokers notice what is published with ``using=``, in a caller's own transaction.
+
+streamfw does not see the caller's commit. So it queries the store afterwards for the messages.
+"""
 
 from __future__ import annotations
 
@@ -11,53 +14,66 @@ from typing import NamedTuple
 
 from streamfw.app import App
 from streamfw.broker import UnitOfWork
-from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
 from streamfw.contracts.store.transactions import CallerTransactions, Transactions
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 from ._of_caller import in_test_case
-from ._records import Outbox, Publish, Watched
-from ._work import Expected
+from ._records import PublishFunction, PublishRecorder, SubscriberRecorder
+from ._work import ExpectedMessages
 
 logger = logging.getLogger("streamfw")
 
 
-class _Call(NamedTuple):
-    """The messages of one publish whose commit was not seen yet. `before`: the deliveries of subscribers until then."""
+class _PendingPublish(NamedTuple):
+    """The messages of one publish whose commit was not seen yet.
+
+    - `committed`: queries the store for the ids of those that are committed.
+    - `delivery_counts`: how many deliveries each subscriber had at the time of the publish.
+    """
 
     broker: str
     messages: list[Outgoing]
-    committed: Committed
+    committed: CommitProbe
     at: float
-    before: dict[Watched, int]
+    delivery_counts: dict[SubscriberRecorder, int]
 
-    def reached(self, message: Outgoing, one: Watched) -> bool:
-        here = (one.built.broker, one.built.subscription.name) == (self.broker, message.name)
-        return here and any(entry.message.message_id == message.message_id for entry in one.entries[self.before[one] :])
+    def has_reached(self, message: Outgoing, subscriber: SubscriberRecorder) -> bool:
+        """Return whether the subscriber has got this message since the publish."""
+        is_its_subscriber = (subscriber.built.broker, subscriber.built.subscription.name) == (self.broker, message.name)
+        return is_its_subscriber and any(
+            entry.message.message_id == message.message_id
+            for entry in subscriber.entries[self.delivery_counts[subscriber] :]
+        )
 
 
 class CallerPublishes:
-    """Adds committed messages to `expected` and `records`."""
+    """Follows those publishes, and adds their messages to `expected` and `records` once they are committed."""
 
-    def __init__(self, app: App, watched: Sequence[Watched], expected: Expected, records: Outbox) -> None:
+    def __init__(
+        self, app: App, watched: Sequence[SubscriberRecorder], expected: ExpectedMessages, records: PublishRecorder
+    ) -> None:
         self._app = app
         self._watched = watched
         self._expected = expected
         self._records = records
-        self._calls: list[_Call] = []
+        self._pending: list[_PendingPublish] = []
         self._warned = False
 
     def watch(self, stack: ExitStack) -> None:
         """Observe the app's brokers for the life of `stack`."""
         for name, broker in self._app.build().brokers.items():
             vars(broker)["caller_transaction"] = partial(
-                self._transaction, name, CallerTransactions.of(broker).caller_transaction
+                self._wrap_transaction, name, CallerTransactions.of(broker).caller_transaction
             )
             stack.callback(vars(broker).pop, "caller_transaction", None)
 
-    def _transaction(self, broker: str, find: Callable[[object], UnitOfWork], connection: object) -> UnitOfWork:
-        unit = find(connection)
+    def _wrap_transaction(
+        self, broker: str, find_unit: Callable[[object], UnitOfWork], connection: object
+    ) -> UnitOfWork:
+        """Replace a broker's ``caller_transaction``: return the unit for `connection`, with its publishes recorded."""
+        unit = find_unit(connection)
         if in_test_case(connection) and not self._warned:
             self._warned = True
             logger.warning(
@@ -66,30 +82,31 @@ class CallerPublishes:
                 broker,
             )
         if isinstance(unit, CallerUnit):
-            noting = partial(self._noting, broker, unit)
-            vars(unit).update(publish=partial(noting, unit.publish), emit=partial(noting, unit.emit))
+            record = partial(self._publish_and_record, broker, unit)
+            vars(unit).update(publish=partial(record, unit.publish), emit=partial(record, unit.emit))
         return unit
 
-    async def _noting(
-        self, broker: str, unit: CallerUnit, publish: Publish, messages: Sequence[Outgoing], *group: str
+    async def _publish_and_record(
+        self, broker: str, unit: CallerUnit, publish: PublishFunction, messages: Sequence[Outgoing], *group: str
     ) -> Sequence[PublishError | None]:
-        answers = await publish(messages, *group)
-        if accepted := [one for place, one in enumerate(messages) if not answers or answers[place] is None]:
-            before = {one: len(one.entries) for one in self._watched}
+        """Call `publish`, and remember the accepted messages. Only ``emit`` passes a `group`."""
+        errors = await publish(messages, *group)
+        if accepted := [message for index, message in enumerate(messages) if not errors or errors[index] is None]:
+            delivery_counts = {subscriber: len(subscriber.entries) for subscriber in self._watched}
             committed = await unit.witness(accepted, emitted=bool(group))
-            self._calls.append(_Call(broker, accepted, committed, time.monotonic(), before))
-        return answers
+            self._pending.append(_PendingPublish(broker, accepted, committed, time.monotonic(), delivery_counts))
+        return errors
 
     async def find_committed(self) -> bool:
-        """Note the messages that were committed since the last call. Return whether there were any."""
-        found = False
-        for call in [call for call in self._calls if call.messages]:
-            stored = await call.committed(Transactions.of(self._app.connection(call.broker)))
-            for message in list(call.messages):
-                had = partial(call.reached, message)
-                if message.message_id in stored or any(map(had, self._watched)):
-                    call.messages.remove(message)
-                    self._records.note(call.broker, message)
-                    self._expected.committed(call.broker, message, call.at, had)
-                    found = True
-        return found
+        """Record the messages that were committed since the last call. Return whether there were any."""
+        has_found = False
+        for pending in [candidate for candidate in self._pending if candidate.messages]:
+            stored_ids = await pending.committed(Transactions.of(self._app.connection(pending.broker)))
+            for message in list(pending.messages):
+                has_reached = partial(pending.has_reached, message)
+                if message.message_id in stored_ids or any(map(has_reached, self._watched)):
+                    pending.messages.remove(message)
+                    self._records.record(pending.broker, message)
+                    self._expected.record_commit(pending.broker, message, pending.at, has_reached)
+                    has_found = True
+        return has_found

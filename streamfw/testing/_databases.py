@@ -1,4 +1,7 @@
-"""Finds the brokers of an app that are in Django's databases, and what replaces them under Django's tests."""
+"""Finds the brokers of an app that are in Django's databases, and what replaces them under Django's tests.
+
+A test must not touch the real database, so a live broker there is recreated in the test database.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from streamfw.app import App
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.routes import RoutesTables
 from streamfw.brokerkit.private.django import in_test_case, under_django_tests
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django, make_broker, options_for
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import ConfigError
@@ -21,14 +24,15 @@ from streamfw.memory.broker import MemoryBroker
 logger = logging.getLogger("streamfw")
 
 # The options that would lead back to the real database.
-_OF_THE_PLACE = ("url", "host", "port", "dbname", "database", "service", "direct_url", "log_host")
+_LOCATION_OPTIONS = ("url", "host", "port", "dbname", "database", "service", "direct_url", "log_host")
 
 
-class Named(NamedTuple):
-    """A broker as an app names it.
+class ConfiguredBroker(NamedTuple):
+    """A broker as an app's arguments or settings give it.
 
     - `broker`: None for ``django://``, and for one with mistakes, which the build reports.
-    - `alias`: the database of Django that it is in. `real`: not in the test database of that alias.
+    - `alias`: the database of Django that it is in.
+    - `real`: it is in the real database of that alias, and not in the test database.
     """
 
     url: str
@@ -50,38 +54,44 @@ class Named(NamedTuple):
         return self.broker.address() if self.broker is not None and self.is_other_server else None
 
 
-def named_brokers(app: App) -> dict[str, Named]:
+def configured_brokers(app: App) -> dict[str, ConfiguredBroker]:
     """Return the brokers in the arguments and settings of `app`."""
-    configured = app._read()[0].brokers
-    given: dict[str, Any] = {name: table.get("url", "") for name, table in configured.items()} | app._brokers
-    return {name: _named(one, configured.get(name, {})) for name, one in {"default": "memory://", **given}.items()}
+    configured = app._read_settings()[0].brokers
+    url_or_broker_by_name: dict[str, Any] = {
+        name: table.get("url", "") for name, table in configured.items()
+    } | app._brokers
+    return {
+        name: _describe_broker(url_or_broker, configured.get(name, {}))
+        for name, url_or_broker in {"default": "memory://", **url_or_broker_by_name}.items()
+    }
 
 
-def _named(given: object, configured: Mapping[str, Any]) -> Named:
-    if isinstance(given, Broker):
-        routes = given.routes.given if isinstance(given, RoutesTables) else None
-        options = dict(parse_qsl(given.address().partition("?")[2])) | ({"routes": routes} if routes else {})
-        return _placed(Named(given.url, options, given))
-    url = unwrapped(str(given))
-    named = Named(url, options_for(url, configured))
+def _describe_broker(url_or_broker: object, settings_table: Mapping[str, Any]) -> ConfiguredBroker:
+    if isinstance(url_or_broker, Broker):
+        routes = url_or_broker.routes.given if isinstance(url_or_broker, RoutesTables) else None
+        options = dict(parse_qsl(url_or_broker.address().partition("?")[2])) | ({"routes": routes} if routes else {})
+        return _with_django_alias(ConfiguredBroker(url_or_broker.url, options, url_or_broker))
+    url = strip_quotes(str(url_or_broker))
+    configured = ConfiguredBroker(url, options_for(url, settings_table))
     if is_django(url) and under_django_tests():
         from streamfw.integrations.django.urls import alias_of
 
         with suppress(ValueError):
-            return named._replace(alias=alias_of(url), real=True)
+            return configured._replace(alias=alias_of(url), real=True)
     with suppress(ConfigError, ExceptionGroup):
-        named = named._replace(broker=make_broker("brokers", url, named.options))
-    return _placed(named)
+        configured = configured._replace(broker=make_broker("brokers", url, configured.options))
+    return _with_django_alias(configured)
 
 
-def _placed(named: Named) -> Named:
-    if named.broker is None or not named.broker.offers(SqlStore) or not under_django_tests():
-        return named
+def _with_django_alias(configured: ConfiguredBroker) -> ConfiguredBroker:
+    """Add `alias` and `real`, if Django's tests are running and the broker is in one of Django's databases."""
+    if configured.broker is None or not configured.broker.offers(SqlStore) or not under_django_tests():
+        return configured
     from streamfw.integrations.django.real_databases import real_alias_of, test_alias_of
 
-    address = named.broker.address()
+    address = configured.broker.address()
     alias = real_alias_of(address)
-    return named._replace(alias=alias or test_alias_of(address), real=alias is not None)
+    return configured._replace(alias=alias or test_alias_of(address), real=alias is not None)
 
 
 def is_elsewhere(address: str, database: Mapping[str, Any]) -> bool:
@@ -92,32 +102,34 @@ def is_elsewhere(address: str, database: Mapping[str, Any]) -> bool:
     return name != str(database["NAME"]) and test_alias_of(address) is None
 
 
-def on_test_database(name: str, named: Named) -> Broker:
+def on_test_database(name: str, configured: ConfiguredBroker) -> Broker:
     """Return the same broker in the test database. Raises `ConfigError` if no broker can reach one."""
     from django.conf import settings
 
     from streamfw.integrations.django.real_databases import has_test_database
-    from streamfw.integrations.django.urls import in_memory, vendor_of
+    from streamfw.integrations.django.urls import is_in_memory, vendor_of
 
-    assert named.alias is not None
+    assert configured.alias is not None
     path = f"brokers.{name}"
-    database = settings.DATABASES[named.alias]
-    if not has_test_database(named.alias):
+    database = settings.DATABASES[configured.alias]
+    if not has_test_database(configured.alias):
         raise ConfigError(
             path,
-            f"live=True needs the test database of {named.alias!r}, and Django has made none: use a "
+            f"live=True needs the test database of {configured.alias!r}, and Django has made none: use a "
             "TransactionTestCase that lists it in `databases`, or pytest.mark.django_db(transaction=True)",
         )
-    if in_memory(database):
+    if is_in_memory(database):
         raise ConfigError(
             path,
             "live=True needs the test database, which SQLite has in memory: give it a file, with "
-            f"DATABASES[{named.alias!r}]['TEST'] = {{'NAME': 'test.sqlite3'}}",
+            f"DATABASES[{configured.alias!r}]['TEST'] = {{'NAME': 'test.sqlite3'}}",
         )
-    query = [part for part in named.url.partition("?")[2].split("&") if part.partition("=")[0] not in _OF_THE_PLACE]
-    options = {option: value for option, value in named.options.items() if option not in _OF_THE_PLACE}
+    query = [
+        part for part in configured.url.partition("?")[2].split("&") if part.partition("=")[0] not in _LOCATION_OPTIONS
+    ]
+    options = {option: value for option, value in configured.options.items() if option not in _LOCATION_OPTIONS}
     if vendor_of(database) != "sqlite":
         options["auto_migrate"] = True
     elif in_test_case():
         logger.warning("live=True: a TestCase may lock SQLite against broker %r: use a TransactionTestCase", name)
-    return make_broker(path, f"django://{named.alias}?{'&'.join(query)}", options)
+    return make_broker(path, f"django://{configured.alias}?{'&'.join(query)}", options)

@@ -1,4 +1,4 @@
-"""Errors of handlers, until the test has seen them."""
+"""Collects the errors of handlers in a test app, so that the test raises them unless it has expected them."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from typing import TypeVar, cast
 E = TypeVar("E", bound=BaseException)
 
 
-def _without_worker(error: BaseException) -> BaseException:
-    """Remove streamfw's frames from the beginning of a traceback. unittest's ``assertRaises`` clears all its frames,
-    which would close the coroutine of a worker that still runs."""
+def _strip_worker_frames(error: BaseException) -> BaseException:
+    """Remove streamfw's frames from the beginning of a traceback.
+
+    unittest's ``assertRaises`` clears all its frames, which would close the coroutine of a worker that still runs.
+    """
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("streamfw."):
         trace = trace.tb_next
@@ -20,50 +22,55 @@ def _without_worker(error: BaseException) -> BaseException:
 
 
 class _Expectation:
-    def __init__(self, kinds: type[BaseException] | tuple[type[BaseException], ...], match: str | None) -> None:
-        self.kinds = kinds
-        self.pattern = match
-        self.found: list[BaseException] = []
+    """The errors that one `HandlerFailures.expect` block accepts: by class, and by a pattern for their text."""
 
-    def takes(self, error: BaseException) -> bool:
-        fits = isinstance(error, self.kinds) and (self.pattern is None or re.search(self.pattern, str(error)))
-        if fits:
-            self.found.append(error)
-        return bool(fits)
+    def __init__(self, classes: type[BaseException] | tuple[type[BaseException], ...], match: str | None) -> None:
+        self.classes = classes
+        self.pattern = match
+        self.caught: list[BaseException] = []
+
+    def try_accept(self, error: BaseException) -> bool:
+        is_match = isinstance(error, self.classes) and (self.pattern is None or re.search(self.pattern, str(error)))
+        if is_match:
+            self.caught.append(error)
+        return bool(is_match)
 
     def __str__(self) -> str:
-        kinds = self.kinds if isinstance(self.kinds, tuple) else (self.kinds,)
-        names = " or ".join(kind.__name__ for kind in kinds)
+        classes = self.classes if isinstance(self.classes, tuple) else (self.classes,)
+        names = " or ".join(cls.__name__ for cls in classes)
         return names if self.pattern is None else f"{names} matching {self.pattern!r}"
 
 
-class Failures:
-    """Errors that were not expected wait here to be raised. With `keep` False they are dropped."""
+class HandlerFailures:
+    """The errors that no test has expected, until they are raised. With `keep` False they are dropped.
 
-    def __init__(self, keep: bool, a_settle: str) -> None:
+    `settle_hint` shows, in an error message, how this kind of test app waits for handlers.
+    """
+
+    def __init__(self, keep: bool, settle_hint: str) -> None:
         self._keep = keep
-        self._a_settle = a_settle
+        self._settle_hint = settle_hint
         self._pending: list[BaseException] = []
-        self._expected: list[_Expectation] = []
+        self._expectations: list[_Expectation] = []
 
     def add(self, error: BaseException, note: str) -> None:
-        """Note that a handler raised `error`. `note`: which handler and message."""
+        """Record that a handler raised `error`. `note` says which handler and message."""
         if note not in getattr(error, "__notes__", ()):
             error.add_note(note)
-        if any(expectation.takes(error) for expectation in reversed(self._expected)):
+        if any(expectation.try_accept(error) for expectation in reversed(self._expectations)):
             return
-        if self._keep and not any(error is one for one in self._pending):
+        if self._keep and not any(error is pending for pending in self._pending):
             self._pending.append(error)
 
     @property
-    def pending(self) -> bool:
+    def has_pending(self) -> bool:
         return bool(self._pending)
 
     def take(self) -> list[BaseException]:
-        """Return the waiting errors, which are seen now."""
+        """Remove and return the pending errors."""
         pending = self._pending
         self._pending = []
-        return [_without_worker(error) for error in pending]
+        return [_strip_worker_frames(error) for error in pending]
 
     def raise_pending(self) -> None:
         """Raise the waiting errors: one as it is, several as an `ExceptionGroup`."""
@@ -74,17 +81,17 @@ class Failures:
             raise BaseExceptionGroup(f"{len(pending)} handlers raised", pending)
 
     @contextmanager
-    def expect(self, kinds: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E], None, None]:
+    def expect(self, classes: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E], None, None]:
         """Accept errors of these types within the block. Raises `AssertionError` at its end if there was none."""
-        expectation = _Expectation(kinds, match)
-        self._expected.append(expectation)
+        expectation = _Expectation(classes, match)
+        self._expectations.append(expectation)
         try:
-            yield cast("list[E]", expectation.found)
+            yield cast("list[E]", expectation.caught)
         finally:
-            self._expected.remove(expectation)
-        if not expectation.found:
+            self._expectations.remove(expectation)
+        if not expectation.caught:
             others = ", ".join(repr(error) for error in self._pending)
             raise AssertionError(
                 f"no handler raised {expectation}"
-                + (f", but {others}" if others else f"; was there {self._a_settle} in the block?")
+                + (f", but {others}" if others else f"; was there {self._settle_hint} in the block?")
             )

@@ -1,8 +1,8 @@
-"""Lets apps publish on connections that are not their own.
+"""Lets apps publish on connections that are not their own, such as those of a test.
 
 A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* on those
-connections. The copy has the app's codec, middleware and components, but no subscribers, relays or lifespan. So the
-app itself never starts, and stays free for a test app.
+connections. The copy has the app's codec, middleware and components, but no subscribers, relays or lifespan. So the app
+itself never starts, and stays free for a test app.
 """
 
 from __future__ import annotations
@@ -22,107 +22,120 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
 from streamfw.util.locks import SetupLock
 
-from ._databases import Named, named_brokers
+from ._databases import ConfiguredBroker, configured_brokers
 
 T = TypeVar("T")
 
 
-class Place(NamedTuple):
+class HostedBroker(NamedTuple):
     """A broker of a host, and its open connection. None: the copy connects by itself."""
 
     broker: Broker
     connection: Connection | None
 
 
-async def in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` in `loop`, which may be that of another thread."""
     if asyncio.get_running_loop() is loop:
         return await work
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
 
-class Host(ABC):
-    """Its async methods are called in `loop`. `name` replaces that of its guests, so that its relays send on what
-    they store."""
+class CopyHost(ABC):
+    """Runs the publishing copies of apps. Its async methods are called in `loop`.
+
+    `name` replaces the name of each copy, so that the host's relays forward what the copies store.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str | None = None) -> None:
         self.loop = loop
         self._name = name
-        self._guests: dict[App, _Guest] = {}
+        self._copy_runs: dict[App, _CopyRun] = {}
 
     @abstractmethod
-    def place_for(self, app: App, name: str, named: Named) -> Place | None:
-        """Return what replaces a broker of `app`. None: nothing does. Call it in `loop`."""
+    def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
+        """Return what replaces a broker of `app`. None means that it stays. Call it in `loop`."""
 
     def running_copy(self, app: App) -> App | None:
         """Return the copy of `app`, if it is ready and up to date. Thread-safe."""
-        guest = self._guests.get(app)
-        return guest.copy if guest is not None and guest.changes == app._changes else None
+        copy_run = self._copy_runs.get(app)
+        return copy_run.copy if copy_run is not None and copy_run.app_version == app._change_count else None
 
     async def copy_of(self, app: App) -> App:
         """Return the running copy of `app`. Raises what its start raises."""
-        guest = self._guests.get(app)
-        if guest is not None and (guest.changes != app._changes or guest.task.done()):
-            await self.dismiss(app)
-        if app not in self._guests:
-            self._guests[app] = _Guest(app, self)
-        return await asyncio.shield(self._guests[app].started)
+        copy_run = self._copy_runs.get(app)
+        if copy_run is not None and (copy_run.app_version != app._change_count or copy_run.task.done()):
+            await self.stop_copy(app)
+        if app not in self._copy_runs:
+            self._copy_runs[app] = _CopyRun(app, self)
+        return await asyncio.shield(self._copy_runs[app].started)
 
-    async def dismiss(self, app: App) -> None:
-        """End the copy of `app`, if there is one."""
-        if (guest := self._guests.pop(app, None)) is not None:
-            await guest.end()
+    async def stop_copy(self, app: App) -> None:
+        """Stop the copy of `app`, if there is one."""
+        if (copy_run := self._copy_runs.pop(app, None)) is not None:
+            await copy_run.end()
 
     async def close(self) -> None:
-        """End all copies."""
-        while self._guests:
-            await self.dismiss(next(reversed(self._guests)))
+        """Stop all copies."""
+        while self._copy_runs:
+            await self.stop_copy(next(reversed(self._copy_runs)))
 
     def make_copy(self, app: App) -> App:
         """Return a copy of `app` that has not started."""
-        places = {name: self.place_for(app, name, named) for name, named in named_brokers(app).items()}
-        return _publishing_copy(app, self._name, {name: place for name, place in places.items() if place})
+        replacements = {
+            name: self.replacement_for(app, name, configured) for name, configured in configured_brokers(app).items()
+        }
+        return _publishing_copy(
+            app, self._name, {name: replacement for name, replacement in replacements.items() if replacement}
+        )
 
 
-def _publishing_copy(app: App, name: str | None, places: Mapping[str, Place]) -> App:
-    made = copy.copy(app)
-    made._lock = SetupLock()
-    made._built = None
-    made._current = None
-    made._lifespan = None
-    made._outdated = False
-    made._on_connect = lambda broker, connection: None
-    made._brokers = app._brokers | {each: place.broker for each, place in places.items()}
-    made._borrowed = {each: place.connection for each, place in places.items() if place.connection is not None}
-    settings, mistakes = app._read()
+def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, HostedBroker]) -> App:
+    app_copy = copy.copy(app)
+    app_copy._lock = SetupLock()
+    app_copy._built = None
+    app_copy._current_run = None
+    app_copy._lifespan = None
+    app_copy._is_build_outdated = False
+    app_copy._on_connect = lambda broker, connection: None
+    app_copy._brokers = app._brokers | {
+        broker_name: replacement.broker for broker_name, replacement in replacements.items()
+    }
+    app_copy._borrowed_connections = {
+        broker_name: replacement.connection
+        for broker_name, replacement in replacements.items()
+        if replacement.connection is not None
+    }
+    settings, mistakes = app._read_settings()
     if not mistakes:  # otherwise the build reports them
-        wait = 10.0 if settings.wait is None else settings.wait
-        made._settings = replace(settings, name=name or settings.name, only=[], watchdog=None, wait=wait)
+        wait = 10.0 if settings.wait is None else settings.wait  # seconds
+        app_copy._settings = replace(settings, name=name or settings.name, only=[], watchdog=None, wait=wait)
     if app._outbox is not None or settings.store is not None:
-        made._outbox = replace(app._outbox or Outbox(), relay=False)
-    return made
+        app_copy._outbox = replace(app._outbox or Outbox(), relay=False)
+    return app_copy
 
 
-class _Guest:
-    """The run of one copy. `copy` is set while it runs."""
+class _CopyRun:
+    """The task that runs one copy. `copy` is set while it runs."""
 
-    def __init__(self, app: App, host: Host) -> None:
-        self.changes = app._changes
+    def __init__(self, app: App, host: CopyHost) -> None:
+        self.app_version = app._change_count  # a copy is outdated once the app has changed again
         self.copy: App | None = None
         self.started: asyncio.Future[App] = host.loop.create_future()
         self._stop = asyncio.Event()
         # Without the context of the first publish, which may be that of a handler in a transaction.
         self.task = host.loop.create_task(self._run(app, host), name="streamfw guest", context=Context())
 
-    async def _run(self, app: App, host: Host) -> None:
-        publishers = [one for one in app._publishers if isinstance(one, Publisher)]
-        before = [one._publish_path for one in publishers]
+    async def _run(self, app: App, host: CopyHost) -> None:
+        """Run the copy until `end`. Then give back their earlier paths to the publishers that its build has bound."""
+        publishers = [publisher for publisher in app._publishers if isinstance(publisher, Publisher)]
+        earlier_paths = [publisher._publish_path for publisher in publishers]
         try:
-            made = host.make_copy(app)
-            paths = made.build().publish_paths.values()
-            async with made.running(on_failure=lambda error: None):
-                self.copy = made
-                self.started.set_result(made)
+            app_copy = host.make_copy(app)
+            copy_paths = app_copy.build().publish_paths.values()
+            async with app_copy.running(on_failure=lambda error: None):
+                self.copy = app_copy
+                self.started.set_result(app_copy)
                 await self._stop.wait()
         except Exception as error:
             if self.started.done():
@@ -132,8 +145,8 @@ class _Guest:
         finally:
             self.copy = None
             self.started.cancel()
-        for publisher, path in zip(publishers, before, strict=True):
-            if publisher._publish_path in paths:
+        for publisher, path in zip(publishers, earlier_paths, strict=True):
+            if publisher._publish_path in copy_paths:
                 publisher._publish_path = path
 
     async def end(self) -> None:

@@ -5,9 +5,9 @@ Theory of operation
     in vain. But the call of a handler stays in the queue unless the test waits for handlers: in `settle`, in `advance`,
     or for a reply or a job's result. A handler may wait for those too. Then other handlers run inside its call.
 
-    Handlers share one database connection. So a transaction *holds* the thread from its beginning to its end, and only
-    the calls of its own worker are made meanwhile. Savepoints nest: a handler that waits lets other transactions begin,
-    and goes on when those have ended.
+    Handlers share one database connection. So a transaction *reserves* the thread from its beginning to its end, and
+    only the calls of its own worker are made meanwhile. Savepoints nest: a handler that waits lets other transactions
+    begin, and goes on when those have ended.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.sql import until_ended
 
 from ._libraries import as_worker_thread
@@ -30,41 +30,45 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Call:
-    """A call with the context of its caller. `begins`: it begins a handler or its transaction."""
+class _QueuedCall:
+    """A call with the context of its caller. `starts_handler`: it starts a handler, or begins its transaction."""
 
-    def __init__(self, function: Callable[[], object], begins: bool) -> None:
+    def __init__(self, function: Callable[[], object], starts_handler: bool) -> None:
         self.function = function
-        self.begins = begins
-        self.slot = SLOT.get(None)
+        self.starts_handler = starts_handler
+        self.worker = CURRENT_WORKER.get(None)
         self.context = copy_context()
         self.future: Future[object] = Future()
 
 
 class _Wait(NamedTuple):
-    """A wait of the test's thread. `handlers`: they may begin. `outside`: the number of holders that it suspends."""
+    """One wait of the test's thread for the future `until`.
+
+    - `allows_handlers`: whether handlers may start meanwhile.
+    - `suspended_count`: how many of the workers that have reserved the thread are suspended by this wait.
+    """
 
     until: Future[Any]
-    handlers: bool
-    outside: int
+    allows_handlers: bool
+    suspended_count: int
 
 
-async def until_made(call: Future[T]) -> T:
+async def await_call(call: Future[T]) -> T:
     """Return the result of a queued call. A cancellation is raised when the call has ended, as in `in_thread`."""
     return await until_ended(asyncio.wrap_future(call))
 
 
 class ThreadOfTest:
-    """The calls that wait for the test's thread."""
+    """The queue of the calls that wait for the test's thread."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._calls: list[_Call] = []
-        self._holders: list[Slot] = []
-        self._waits: list[_Wait] = []
-        self._has_ended_call = False
-        self._running = 0  # calls on the thread's stack
-        self._watchers: list[asyncio.Future[None]] = []
+        self._changed = threading.Condition()  # guards the state below, and wakes the test's thread
+        self._calls: list[_QueuedCall] = []
+        self._reserved_by: list[WorkerState] = []  # the workers with open transactions, the innermost last
+        self._waits: list[_Wait] = []  # the innermost last
+        self._has_ended_call = False  # since the last `wait_until_idle`
+        self._call_depth = 0  # calls on the thread's stack
+        self._watchers: list[asyncio.Future[None]] = []  # the futures that `wait_until_idle` awaits
 
     # -- in the test's thread
 
@@ -79,62 +83,67 @@ class ThreadOfTest:
 
     @property
     def in_call(self) -> bool:
-        return self._running > 0
+        return self._call_depth > 0
 
-    def serve(self, until: Future[T], handlers: bool) -> None:
-        """Make calls until this future is done. `handlers`: also those that begin a handler."""
+    def serve(self, until: Future[T], allows_handlers: bool) -> None:
+        """Make calls until this future is done. With `allows_handlers`, also those that start a handler."""
         until.add_done_callback(lambda _: self._notify())
-        with self._waiting(until, handlers):
-            while (call := self._next()) is not None:
+        with self._waiting(until, allows_handlers):
+            while (call := self._wait_for_call()) is not None:
                 try:
-                    self._make(call)
+                    self._make_call(call)
                 finally:
                     with self._changed:
-                        self._running -= 1
+                        self._call_depth -= 1
                         self._has_ended_call = True
-                    self._tell_watchers()
+                    self._wake_watchers()
 
     @contextmanager
-    def _waiting(self, until: Future[Any], handlers: bool) -> Generator[None, None, None]:
+    def _waiting(self, until: Future[Any], allows_handlers: bool) -> Generator[None, None, None]:
+        """Register a wait of the test's thread for the duration of the block."""
         with self._changed:
-            outside = 0
-            if self._running:
-                outside = len(self._holders) if handlers else self._waits[-1].outside
-            self._waits.append(_Wait(until, handlers, outside))
-        if handlers:
-            self._tell_watchers()
+            suspended_count = 0
+            if self._call_depth:
+                suspended_count = len(self._reserved_by) if allows_handlers else self._waits[-1].suspended_count
+            self._waits.append(_Wait(until, allows_handlers, suspended_count))
+        if allows_handlers:
+            self._wake_watchers()
         try:
             yield
         finally:
             with self._changed:
                 self._waits.pop()
 
-    def _next(self) -> _Call | None:
+    def _wait_for_call(self) -> _QueuedCall | None:
+        """Take the next call that may be made, and block until there is one. Return None when the wait is over."""
         with self._changed:
             while not self._wait_is_over():
-                if (call := self._first()) is not None:
+                if (call := self._first_allowed_call()) is not None:
                     self._calls.remove(call)
-                    self._running += 1
+                    self._call_depth += 1
                     return call
                 self._changed.wait()
         return None
 
     def _wait_is_over(self) -> bool:
+        """Return whether the awaited future is done, and the transactions that began within this wait have ended."""
         wait = self._waits[-1]
-        has_inner_transaction = self._running and wait.handlers and len(self._holders) > wait.outside
+        has_inner_transaction = (
+            self._call_depth and wait.allows_handlers and len(self._reserved_by) > wait.suspended_count
+        )
         return wait.until.done() and not has_inner_transaction
 
-    def _first(self) -> _Call | None:
+    def _first_allowed_call(self) -> _QueuedCall | None:
         """Return the first call that may be made now."""
         wait = self._waits[-1]
-        is_held = len(self._holders) > wait.outside
+        is_reserved = len(self._reserved_by) > wait.suspended_count
         for call in self._calls:
-            is_shut_out = is_held and call.slot is not None and call.slot is not self._holders[-1]
-            if not is_shut_out and (wait.handlers or not call.begins):
+            is_shut_out = is_reserved and call.worker is not None and call.worker is not self._reserved_by[-1]
+            if not is_shut_out and (wait.allows_handlers or not call.starts_handler):
                 return call
         return None
 
-    def _make(self, call: _Call) -> None:
+    def _make_call(self, call: _QueuedCall) -> None:
         if not call.future.set_running_or_notify_cancel():
             return
         try:
@@ -145,7 +154,7 @@ class ThreadOfTest:
         else:
             call.future.set_result(result)
 
-    def _tell_watchers(self) -> None:
+    def _wake_watchers(self) -> None:
         def wake() -> None:
             while self._watchers:
                 if not (watcher := self._watchers.pop()).done():
@@ -156,52 +165,58 @@ class ThreadOfTest:
     # -- in the loop
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Queue a call that begins no handler."""
-        return self._queue(partial(fn, *args, **kwargs), begins=False)
+        """Queue a call that starts no handler."""
+        return self._queue(partial(fn, *args, **kwargs), starts_handler=False)
 
-    def begin(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue a call that begins a handler. A cancellation calls it off, unless it is being made."""
-        return asyncio.wrap_future(self._queue(function, begins=True))
+    def submit_handler(self, function: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue a call that starts a handler. A cancellation calls it off, unless it is being made."""
+        return asyncio.wrap_future(self._queue(function, starts_handler=True))
 
-    def _queue(self, function: Callable[[], T], begins: bool) -> Future[T]:
-        call = _Call(function, begins)
+    def _queue(self, function: Callable[[], T], starts_handler: bool) -> Future[T]:
+        call = _QueuedCall(function, starts_handler)
         with self._changed:
             self._calls.append(call)
             self._changed.notify()
         return call.future  # type: ignore[return-value]  # it gets the result of `function`
 
     @asynccontextmanager
-    async def held(self) -> AsyncGenerator[None, None]:
-        """Keep the calls of other workers out, if the caller is a worker."""
-        slot = SLOT.get(None)
+    async def reserved(self) -> AsyncGenerator[None, None]:
+        """Reserve the thread for the calling worker, which keeps the calls of other workers out.
+
+        It does nothing if the caller is no worker, or has reserved the thread already.
+        """
+        worker = CURRENT_WORKER.get(None)
         is_wanted = True
-        is_held = False
-        if slot is None or slot in self._holders:
+        is_reserved = False
+        if worker is None or worker in self._reserved_by:
             yield
             return
 
-        def hold() -> None:
-            nonlocal is_held
+        def reserve() -> None:
+            nonlocal is_reserved
             with self._changed:
                 if is_wanted:
-                    is_held = True
-                    self._holders.append(slot)
+                    is_reserved = True
+                    self._reserved_by.append(worker)
 
-        slot.wait()
+        worker.stop_clock()  # waiting for the thread does not count for the handler's timeout
         try:
-            await self.begin(hold)
-            slot.begin(in_thread=False)
+            await self.submit_handler(reserve)
+            worker.start_clock(in_thread=False)
             yield
         finally:
             with self._changed:
                 is_wanted = False
-                if is_held:
-                    self._holders.remove(slot)
+                if is_reserved:
+                    self._reserved_by.remove(worker)
                     self._changed.notify()
 
-    async def next_rest(self) -> bool:
-        """Wait until the thread has ended its call, or waits for handlers in it. Return False if it has done nothing
-        since the last time. Then it does nothing before the next turn of the loop either."""
+    async def wait_until_idle(self) -> bool:
+        """Wait until the thread has ended its call, or waits for handlers in it.
+
+        Return False if it has done nothing since the last time. Then it does nothing before the next iteration of the
+        loop either.
+        """
         with self._changed:
             has_ended_call = self._has_ended_call
             self._has_ended_call = False
@@ -212,10 +227,11 @@ class ThreadOfTest:
         return is_busy or has_ended_call
 
     def _is_busy(self) -> bool:
-        is_waiting = len(self._waits) > self._running
-        if self._running and (not is_waiting or not self._waits[-1].handlers or self._wait_is_over()):
+        """Return whether the thread is working in a call, or is about to make one."""
+        is_waiting = len(self._waits) > self._call_depth
+        if self._call_depth and (not is_waiting or not self._waits[-1].allows_handlers or self._wait_is_over()):
             return True
-        return is_waiting and not self._wait_is_over() and self._first() is not None
+        return is_waiting and not self._wait_is_over() and self._first_allowed_call() is not None
 
     def _notify(self) -> None:
         with self._changed:

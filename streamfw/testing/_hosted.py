@@ -1,4 +1,8 @@
-"""The `TestApp` inside a `SyncTestApp`. All of it runs in the thread of the event loop."""
+"""The `TestApp` inside a `SyncTestApp`. All of it runs in the thread of the event loop.
+
+It passes blocking calls, such as those of `def` handlers, to the test's thread, so that they use the test's database
+connection. Subscribers get messages only while the test waits for handlers.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +18,17 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Source, Subscription
-from streamfw.contracts.slot import SLOT
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.features.shared.options import Shared
-from streamfw.util.functions import place_of
+from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.middleware import Call
 
 from ._clock import real_time
-from ._gate import Gate
-from ._host import ThreadOfTest, until_made
+from ._gate import FetchGate
+from ._host import ThreadOfTest, await_call
 from ._libraries import transactions_as_in_a_worker
-from ._records import Watched
+from ._records import SubscriberRecorder
 from ._sandbox import sandbox
 from .app import TestApp
 
@@ -34,18 +38,18 @@ T = TypeVar("T")
 AnyTransactionFactory: TypeAlias = Callable[[], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
 
-class Hosted(TestApp, Executor):
-    """Leaves blocking calls to `thread`. It is the app's `Host`, and the executor of asgiref's calls."""
+class HostedTestApp(TestApp, Executor):
+    """Leaves blocking calls to `thread`. It is the app's `CopyHost`, and the executor of asgiref's calls."""
 
-    _A_SETTLE = "a `tb.settle()`"
-    _hosts_always = True
+    _SETTLE_HINT = "a `tb.settle()`"
+    _always_hosts = True
 
     def __init__(
         self, app: App, thread: ThreadOfTest, transaction: AnyTransactionFactory | None, **options: Any
     ) -> None:
         super().__init__(app, transaction=transaction and partial(self._in_transaction, transaction), **options)
         self._thread = thread
-        self._gate = Gate()
+        self._gate = FetchGate()
 
     async def with_handlers(self, work: Awaitable[T]) -> T:
         """Await `work`, and let subscribers have messages meanwhile."""
@@ -53,28 +57,31 @@ class Hosted(TestApp, Executor):
             return await work
 
     async def settle(self, timeout: float | None = None) -> None:
-        """See `TestApp.settle`. If no handler has run, say which messages have come too early."""
+        """See `TestApp.settle`. If no handler has run, warn of messages that were published too early."""
         await super().settle(timeout)
-        if any(one.entries for one in self._watched):
+        if any(subscriber.entries for subscriber in self._recorders):
             return
-        if early := sandbox().names_outside() & {one.built.subscription.name for one in self._watched}:
+        if published_early := sandbox().names_published_outside() & {
+            subscriber.built.subscription.name for subscriber in self._recorders
+        }:
             logger.warning(
                 "settle() has run no handler. This test has published to %s outside of the SyncTestApp, which starts "
                 "with empty brokers: enter it first, in setUp or in an earlier fixture",
-                ", ".join(map(repr, sorted(early))),
+                ", ".join(map(repr, sorted(published_early))),
             )
 
-    def _prepare(self) -> None:
-        super()._prepare()
-        self._work.next_rest = self._thread.next_rest
+    def _build_and_record(self) -> None:
+        super()._build_and_record()
+        self._work.wait_for_test_thread = self._thread.wait_until_idle
 
     def _watch_connection(self, broker: str, connection: Any) -> None:
+        """Also put the gate in front of each source that the connection opens for a watched subscriber."""
         super()._watch_connection(broker, connection)
         open_ = connection.open
 
         async def open_guarded(subscription: Subscription) -> Source:
             source: Source = await open_(subscription)
-            if any(one.built.subscription is subscription for one in self._watched):
+            if any(subscriber.built.subscription is subscription for subscriber in self._recorders):
                 self._gate.guard(source, interruptible=not self._live and not isinstance(subscription.source, Shared))
             return source
 
@@ -82,42 +89,48 @@ class Hosted(TestApp, Executor):
 
     # -- transactions
 
-    def _watching(self, one: Watched, make_plan: Callable[[Any], Plan]) -> Callable[[Any], Plan]:
-        declaration = one.built.declaration
-        if one.built.transaction.database is None or place_of(declaration.handler, declaration.run_in) == "loop":
-            return super()._watching(one, make_plan)
+    def _with_recording(
+        self, subscriber: SubscriberRecorder, make_plan: Callable[[Any], PumpPlan]
+    ) -> Callable[[Any], PumpPlan]:
+        """Also let a blocking transactional handler reserve the test's thread for its whole transaction."""
+        declaration = subscriber.built.declaration
+        if (
+            subscriber.built.transaction.database is None
+            or run_location_of(declaration.handler, declaration.run_in) == "loop"
+        ):
+            return super()._with_recording(subscriber, make_plan)
 
-        def make_holding_plan(source: Any) -> Plan:
+        def make_reserving_plan(source: Any) -> PumpPlan:
             plan = make_plan(source)
-            plan.call = self._holding(plan.call)
+            plan.call = self._with_thread_reserved(plan.call)
             if (sharing := plan.sharing) is not None:
                 plan.sharing = msgspec.structs.replace(
-                    sharing, transaction=lambda call: self._holding(sharing.transaction(call))
+                    sharing, transaction=lambda call: self._with_thread_reserved(sharing.transaction(call))
                 )
             return plan
 
-        return super()._watching(one, make_holding_plan)
+        return super()._with_recording(subscriber, make_reserving_plan)
 
-    def _holding(self, call: Call) -> Call:
-        async def call_holding(message: Any) -> Any:
-            async with self._thread.held():
+    def _with_thread_reserved(self, call: Call) -> Call:
+        async def reserve_and_call(message: Any) -> Any:
+            async with self._thread.reserved():
                 return await call(message)
 
-        return call_holding
+        return reserve_and_call
 
     @asynccontextmanager
-    async def _in_transaction(self, make: AnyTransactionFactory) -> AsyncGenerator[object, None]:
+    async def _in_transaction(self, make_transaction: AnyTransactionFactory) -> AsyncGenerator[object, None]:
         """Yield the test's transaction. A blocking one begins and ends in the test's thread."""
-        manager = await until_made(self._thread.submit(make))
+        manager = await await_call(self._thread.submit(make_transaction))
         if isinstance(manager, AbstractAsyncContextManager):
             async with manager as connection:
                 yield connection
             return
         blocking: AbstractContextManager[object] = manager
-        async with self._thread.held():
+        async with self._thread.reserved():
             entering = self._thread.submit(blocking.__enter__)
             try:
-                yield await until_made(entering)
+                yield await await_call(entering)
             except BaseException as error:
                 if entering.exception() is None:
                     await self.run(partial(blocking.__exit__, type(error), error, error.__traceback__))
@@ -127,7 +140,7 @@ class Hosted(TestApp, Executor):
     # -- calls in the test's thread
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """See `Executor.submit`."""
+        """Queue a call for the test's thread. See `Executor.submit`."""
 
         def call() -> T:
             with transactions_as_in_a_worker():
@@ -136,42 +149,45 @@ class Hosted(TestApp, Executor):
         return self._thread.submit(call)
 
     async def run(self, function: Callable[[], T]) -> T:
-        """See `Host.run`."""
-        return await until_made(self.submit(function))
+        """Make a blocking call in the test's thread. See `CopyHost.run`."""
+        return await await_call(self.submit(function))
 
     def around_handler(self) -> AbstractContextManager[None]:
-        """See `Host.around_handler`."""
+        """See `CopyHost.around_handler`."""
         return transactions_as_in_a_worker()
 
     async def run_handler(self, call: Callable[[], None]) -> None:
-        """See `Host.run_handler`."""
+        """Call a handler in the test's thread, once the test waits for handlers. See `CopyHost.run_handler`."""
 
-        def timed() -> float:
-            began = real_time()
+        def call_and_measure() -> float:
+            started_at = real_time()
             call()
-            return real_time() - began
+            return real_time() - started_at
 
-        await self._time_out(await self._thread.begin(timed))
+        await self._apply_timeout(await self._thread.submit_handler(call_and_measure))
 
     def _handler_blocks_test(self) -> bool:
         return self._thread.in_call
 
-    async def _time_out(self, seconds: float) -> None:
-        """In `advance`, a handler takes no time, unless it has really exceeded its timeout."""
-        slot = SLOT.get(None)
-        if slot is None or self._clock is None or not self._clock.stands:
+    async def _apply_timeout(self, seconds: float) -> None:
+        """Move the frozen clock past the handler's timeout, if its real duration of `seconds` has exceeded that.
+
+        In `advance`, a handler otherwise takes no time.
+        """
+        worker = CURRENT_WORKER.get(None)
+        if worker is None or self._clock is None or not self._clock.is_frozen:
             return
-        for one in self._watched:
-            pool = one.pump.worker_pool
-            timeout = slot.options.get("timeout", pool.timeout)
-            if slot in pool.slots and timeout is not None and seconds > timeout:
-                if slot.started > slot.clock():  # a handler may have stopped its clock at its end
-                    slot.begin(slot.in_thread)
-                slot.pool.rearm()
-                self._clock.move_past(slot.started + timeout)
+        for subscriber in self._recorders:
+            pool = subscriber.pump.worker_pool
+            timeout = worker.options.get("timeout", pool.timeout)
+            if worker in pool.workers and timeout is not None and seconds > timeout:
+                if worker.started_at > worker.clock():  # a handler may have stopped its clock at its end
+                    worker.start_clock(worker.in_thread)
+                worker.pool.reschedule_timeouts()
+                self._clock.move_past(worker.started_at + timeout)
                 await asyncio.sleep(0)
-                await asyncio.sleep(0)  # a due timer runs at the end of a turn
+                await asyncio.sleep(0)  # a due timer runs at the end of an iteration of the loop
 
     def report(self, error: BaseException, note: str) -> None:
-        """See `Host.report`."""
+        """Record an error, so that the test raises it. See `CopyHost.report`."""
         self._failures.add(error, note)

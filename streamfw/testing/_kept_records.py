@@ -9,37 +9,37 @@ from itertools import islice
 from streamfw.memory.jobs import JobTable
 
 
-class KeptRecords:
-    """The tables during one test, by database.
+class JobRecords:
+    """The job tables during one test, by database. `previous` is the object of the previous test.
 
     They keep the records of earlier tests, because ``setUpTestData`` makes some. A test app sees only those of this
     test, and what it adds is kept only for this test, because the next one may use the same ids.
     """
 
-    def __init__(self, before: KeptRecords | None) -> None:
-        self._tables: dict[str, JobTable] = {} if before is None else before._tables
-        for table, key in () if before is None else before._of_test_apps:
+    def __init__(self, previous: JobRecords | None) -> None:
+        self._tables: dict[str, JobTable] = {} if previous is None else previous._tables
+        for table, key in () if previous is None else previous._added_by_test_apps:
             table.remove(key)
-        self._of_test_apps: set[tuple[JobTable, str]] = set()
-        self._earlier = {database: len(table.rows) for database, table in self._tables.items()}
+        self._added_by_test_apps: set[tuple[JobTable, str]] = set()
+        self._initial_counts = {database: len(table.rows) for database, table in self._tables.items()}
 
     def table(self, database: str) -> JobTable:
         """Return the records of a database."""
         return self._tables.setdefault(database, JobTable())
 
     @contextmanager
-    def shared(self, database: str, inside: JobTable) -> Generator[None, None, None]:
-        """Give this test's records to the table of a test app, and take its changes back at the end."""
+    def shared_with(self, database: str, app_table: JobTable) -> Generator[None, None, None]:
+        """Give this test's records to the table of a test app, and copy its changes back at the end."""
         table = self.table(database)
-        count = max(0, len(table.rows) - self._earlier.get(database, 0))
-        given = dict(islice(reversed(table.rows.items()), count))
-        for key, record in reversed(given.items()):
-            if (table, key) not in self._of_test_apps:  # each test app begins afresh
-                inside.store(record)
+        count = max(0, len(table.rows) - self._initial_counts.get(database, 0))
+        records_of_test = dict(islice(reversed(table.rows.items()), count))
+        for key, record in reversed(records_of_test.items()):
+            if (table, key) not in self._added_by_test_apps:  # each test app begins afresh
+                app_table.store(record)
         try:
             yield
         finally:
-            for key, record in list(inside.rows.items()):
-                if record is not given.get(key):
+            for key, record in list(app_table.rows.items()):
+                if record is not records_of_test.get(key):
                     table.store(record)
-                    self._of_test_apps.add((table, key))
+                    self._added_by_test_apps.add((table, key))

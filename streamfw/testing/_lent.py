@@ -1,4 +1,9 @@
-"""Runs an app on other brokers for a while, and restores it afterwards."""
+"""Overrides an app's brokers, settings and state for a test, and restores them afterwards.
+
+`TestApp` and the sandbox run the user's own `App` object, so they patch its private attributes with `override_app`. The
+"state" is what a lifespan yields for handlers. A test may give its own values instead, which `bind_state` passes to the
+handlers.
+"""
 
 from __future__ import annotations
 
@@ -23,76 +28,89 @@ from streamfw.memory.source import MemoryDelivery
 from streamfw.vocabulary.lifespan import find_state
 
 from ._broker_fields import DeliveryWithFields, has_fields
-from ._databases import Named, named_brokers, on_test_database
-from ._memory import StandIn
+from ._databases import ConfiguredBroker, configured_brokers, on_test_database
+from ._memory import FakeBroker
 
 StateGiven = Sequence[object] | Mapping[Any, object]
 
-# The attributes of an app that are replaced. By name, because they are not public.
-SET = ("_brokers", "_built", "_lifespan", "_settings", "_on_connect")
+# The attributes of an app that are overridden. They are reached by name, because they are not public.
+OVERRIDDEN_ATTRIBUTES = ("_brokers", "_built", "_lifespan", "_settings", "_on_connect")
 
-NAMED: dict[App, Mapping[str, Named]] = {}
-"""The apps that are lent, with the brokers that they had named."""
+ORIGINAL_BROKERS: dict[App, Mapping[str, ConfiguredBroker]] = {}
+"""Each app that is overridden now, with the brokers that it had named before."""
 
 
 @contextmanager
-def lent(
+def override_app(
     app: App,
-    brokers: Callable[[Iterable[str]], Mapping[str, Broker]] | None,
+    create_brokers: Callable[[Iterable[str]], Mapping[str, Broker]] | None,
     state: StateGiven | None,
     on_connect: Callable[[str, Connection], None],
     *,
     drain_timeout: float,
     wait: float,
 ) -> Generator[None, None, None]:
-    """Within the context, `app` has the brokers that `brokers` creates (None: its own) and this state instead of its
-    lifespan. It is built again. `drain_timeout` and `wait` are limited to these seconds."""
-    if getattr(app, "_current") is not None or getattr(app, "_on_connect") is not None:  # noqa: B009
+    """Override the brokers, the lifespan and two settings of `app` within the context, so that it is built again.
+
+    - `create_brokers`: creates the brokers for the given names. With None, the app keeps its own.
+    - `state`: replaces what the lifespan yields. With None, the lifespan runs.
+    - `on_connect`: is called with the name and the connection of each broker.
+    - `drain_timeout`, `wait`: upper limits for these settings, in seconds.
+    """
+    if getattr(app, "_current_run") is not None or getattr(app, "_on_connect") is not None:  # noqa: B009
         raise NotRunning("the app runs already, or is in a TestApp: a TestApp needs it for itself")
-    app._refresh()
-    saved = {name: getattr(app, name) for name in SET}
-    publishers = [
+    app._invalidate_if_tests_changed()
+    saved = {name: getattr(app, name) for name in OVERRIDDEN_ATTRIBUTES}
+    saved_publisher_slots = [
         (publisher, slot, getattr(publisher, slot))
         for publisher in _publishers(app)
         for slot in Publisher.__slots__
         if hasattr(publisher, slot)  # only `Publisher[T](..)` has a type
     ]
     try:
-        named = named_brokers(app)
-        NAMED[app] = named
-        instead: dict[str, object] = {"_built": None, "_on_connect": on_connect}
+        named = configured_brokers(app)
+        ORIGINAL_BROKERS[app] = named
+        overrides: dict[str, object] = {"_built": None, "_on_connect": on_connect}
         settings = _settings_of(app)
-        instead["_settings"] = msgspec.structs.replace(
+        overrides["_settings"] = msgspec.structs.replace(
             settings,
             drain_timeout=min(settings.drain_timeout, drain_timeout),
             wait=wait if settings.wait is None else min(settings.wait, wait),
         )
-        if brokers is not None:
-            store = [settings.store] if isinstance(settings.store, str) else []  # its URL may come only in production
-            instead["_brokers"] = brokers(dict.fromkeys(["default", *settings.brokers, *saved["_brokers"], *store]))
+        if create_brokers is not None:
+            # Its URL may come only in production.
+            store_broker = [settings.store] if isinstance(settings.store, str) else []
+            overrides["_brokers"] = create_brokers(
+                dict.fromkeys(["default", *settings.brokers, *saved["_brokers"], *store_broker])
+            )
         else:
-            instead["_brokers"] = _live_brokers(app, named)
+            overrides["_brokers"] = _live_brokers(app, named)
         if state is not None:
-            instead["_lifespan"] = _lifespan_of(state)
-        for name, value in instead.items():
+            overrides["_lifespan"] = _lifespan_yielding(state)
+        for name, value in overrides.items():
             setattr(app, name, value)
         yield
     finally:
-        NAMED.pop(app, None)
+        ORIGINAL_BROKERS.pop(app, None)
         for name, value in saved.items():
             setattr(app, name, value)
-        for publisher, slot, value in publishers:
+        for publisher, slot, value in saved_publisher_slots:
             setattr(publisher, slot, value)
 
 
-def _live_brokers(app: App, named: Mapping[str, Named]) -> dict[str, str | Broker]:
-    """Return the app's own brokers. Django's test databases replace its real ones."""
-    built = {} if app._built is None else app._built.brokers  # the same objects, not others with the same URL
-    own = {name: one for name, one in built.items() if not isinstance(one, StandIn)}
-    return app._brokers | own | {name: on_test_database(name, one) for name, one in named.items() if one.real}
+def _live_brokers(app: App, named: Mapping[str, ConfiguredBroker]) -> dict[str, str | Broker]:
+    """Return the app's own brokers by name. Django's test databases replace its real ones."""
+    built_brokers = {} if app._built is None else app._built.brokers  # the same objects, not others with the same URL
+    own_brokers = {name: broker for name, broker in built_brokers.items() if not isinstance(broker, FakeBroker)}
+    return (
+        app._brokers
+        | own_brokers
+        | {name: on_test_database(name, named_broker) for name, named_broker in named.items() if named_broker.real}
+    )
 
 
 def _settings_of(app: App) -> Settings:
+    """Return the app's settings. If they are invalid, raise their error together with the app's other mistakes."""
     try:
         return app.settings
     except ConfigError:
@@ -100,31 +118,36 @@ def _settings_of(app: App) -> Settings:
         raise
 
 
-class Given(NamedTuple):
+class BrokerConfig(NamedTuple):
     """The URL and the routes that a broker was created or configured with."""
 
     url: str
     routes: TableRoutes
 
 
-def given_to(app: App, broker: str) -> Given:
-    """Return what a broker of the app was given. Raises `ConfigError` for wrong routes."""
-    given = app._brokers.get(broker)
-    if isinstance(given, Broker):
-        return Given(given.url, TableRoutes(given.routes.given if isinstance(given, RoutesTables) else None))
+def broker_config_of(app: App, broker: str) -> BrokerConfig:
+    """Return the URL and the table routes of the app's broker with this name. Raises `ConfigError` for wrong routes."""
+    broker_or_url = app._brokers.get(broker)
+    if isinstance(broker_or_url, Broker):
+        return BrokerConfig(
+            broker_or_url.url,
+            TableRoutes(broker_or_url.routes.given if isinstance(broker_or_url, RoutesTables) else None),
+        )
     configured = app.settings.brokers.get(broker, {})
     try:
-        return Given(str(given or configured.get("url") or "memory://"), TableRoutes(configured.get("routes")))
+        return BrokerConfig(
+            str(broker_or_url or configured.get("url") or "memory://"), TableRoutes(configured.get("routes"))
+        )
     except ValueError as error:
         raise ConfigError(f"brokers.{broker}", str(error)) from None
 
 
 def _publishers(app: App) -> list[Publisher[Any]]:
-    given: list[object] = getattr(app, "_publishers")  # noqa: B009
-    return [one for one in given if isinstance(one, Publisher)]  # `App.build` reports the others
+    publishers: list[object] = getattr(app, "_publishers")  # noqa: B009
+    return [publisher for publisher in publishers if isinstance(publisher, Publisher)]  # `App.build` reports the others
 
 
-def _lifespan_of(state: StateGiven) -> Callable[[], AsyncIterator[Any]]:
+def _lifespan_yielding(state: StateGiven) -> Callable[[], AsyncIterator[Any]]:
     values = tuple(state.values() if isinstance(state, Mapping) else state)
 
     async def lifespan() -> AsyncIterator[Any]:
@@ -140,27 +163,30 @@ def bind_state(built: Built, state: StateGiven) -> None:
     """
     errors: list[BuildError] = []
     if isinstance(state, Mapping):  # a broker's `Pool` is an annotated type
-        state = {get_args(kind)[0] if hasattr(kind, "__metadata__") else kind: one for kind, one in state.items()}
-    for one in built.handlers():
-        for parameter, kind in one.compiled.states.items():
+        state = {
+            get_args(state_type)[0] if hasattr(state_type, "__metadata__") else state_type: value
+            for state_type, value in state.items()
+        }
+    for handler in built.handlers():
+        for parameter, state_type in handler.compiled.states.items():
             if isinstance(state, Mapping):
-                value = state.get(kind)
-                mistake = None if kind in state else f"state= has nothing under {kind!r}"
+                value = state.get(state_type)
+                mistake = None if state_type in state else f"state= has nothing under {state_type!r}"
             else:
-                value, mistake = find_state(tuple(state), kind)
+                value, mistake = find_state(tuple(state), state_type)
                 if mistake is not None:
-                    name = getattr(kind, "__name__", repr(kind))
+                    name = getattr(state_type, "__name__", repr(state_type))
                     mistake += f"; for a fake of another type, say which it stands for: state={{{name}: the fake}}"
             if mistake is None:
-                one.compiled.bind(parameter, value)
+                handler.compiled.bind(parameter, value)
             else:
-                errors.append(BuildError(one.declaration.where, f"parameter {parameter!r}: {mistake}"))
-        one.compiled.states = {}
+                errors.append(BuildError(handler.declaration.where, f"parameter {parameter!r}: {mistake}"))
+        handler.compiled.states = {}
     if errors:
         raise ExceptionGroup("the state given to TestApp is not what handlers take", errors)
 
 
-def not_in_memory(built: Sequence[BuiltSubscriber], stand_ins: Mapping[str, StandIn]) -> None:
+def check_delivery_fields(subscribers: Sequence[BuiltSubscriber], fake_brokers: Mapping[str, FakeBroker]) -> None:
     """Raise an `ExceptionGroup` of `BuildError` for parameters that take a field which messages in memory lack."""
     errors = [
         BuildError(
@@ -168,18 +194,19 @@ def not_in_memory(built: Sequence[BuiltSubscriber], stand_ins: Mapping[str, Stan
             f"parameter {parameter!r} takes the delivery's {field!r}, which there is none of in memory: give it a "
             "default, use TestApp(app, live=True), or call the handler as the plain function that it is",
         )
-        for one in built
-        for handler in one.handlers
+        for subscriber in subscribers
+        for handler in subscriber.handlers
         for parameter, field in handler.compiled.fields.items()
-        if not hasattr(_delivery_type(one, stand_ins[one.broker]), field)
+        if not hasattr(_delivery_type(subscriber, fake_brokers[subscriber.broker]), field)
     ]
     if errors:
         raise ExceptionGroup("memory cannot stand in for the broker of these handlers", errors)
 
 
-def _delivery_type(one: BuiltSubscriber, stand_in: StandIn) -> type:
-    if is_broadcast(one.subscription.name):
+def _delivery_type(subscriber: BuiltSubscriber, fake_broker: FakeBroker) -> type:
+    """Return the class of the deliveries that the subscriber gets in memory."""
+    if is_broadcast(subscriber.subscription.name):
         return BroadcastDelivery
-    if isinstance(one.subscription.source, Shared):
+    if isinstance(subscriber.subscription.source, Shared):
         return SharedDelivery
-    return DeliveryWithFields if has_fields(stand_in.real_url, one.subscription) else MemoryDelivery
+    return DeliveryWithFields if has_fields(fake_broker.real_url, subscriber.subscription) else MemoryDelivery

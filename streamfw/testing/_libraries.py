@@ -1,5 +1,8 @@
-"""Lets anyio, asgiref and Django take the thread of a blocking test for a worker's thread. Neither asgiref nor Django
-is needed."""
+"""Makes anyio, asgiref and Django treat the thread of a blocking test as a worker thread.
+
+`SyncTestApp` runs the app's event loop in another thread, and blocking handlers in the test's own. These helpers use
+private parts of the three libraries to allow that. Neither asgiref nor Django has to be installed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,11 @@ from streamfw.brokerkit.private import anyio, asgiref, django
 
 
 def check_libraries() -> None:
-    """Raise `BrokerRefused` if handlers would miss the transaction of Django's test. Otherwise warn of what is lost."""
+    """Check that the installed libraries have the private parts that this module uses.
+
+    Raises `BrokerRefused` if handlers would miss the transaction of Django's test. Any other missing part only causes a
+    warning about what is lost.
+    """
     if _uses_django():
         django.TEST_CASES.require()
         asgiref.TEST_THREAD.require()
@@ -27,7 +34,7 @@ def _uses_django() -> bool:
 
 
 @contextmanager
-def thread_sensitive_calls_to(executor: Executor, loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+def route_thread_sensitive_calls(executor: Executor, loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
     """Let `executor` make the calls of ``sync_to_async`` in `loop`, as the thread in an ``async_to_sync`` does."""
     if find_spec("asgiref") is None or asgiref.TEST_THREAD.problem:
         yield
@@ -42,24 +49,28 @@ def thread_sensitive_calls_to(executor: Executor, loop: asyncio.AbstractEventLoo
 
 @contextmanager
 def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
-    """Let ``anyio.from_thread`` lead to `loop`. Afterwards neither anyio nor asgiref remembers that loop."""
+    """Make ``anyio.from_thread`` in this thread call into `loop`.
+
+    Afterwards neither anyio nor asgiref remembers that loop.
+    """
     with ExitStack() as stack:
         if "asgiref.sync" in sys.modules and asgiref.TEST_THREAD.warn():
-            stack.enter_context(_restored(asgiref.state_of_thread()))
+            stack.enter_context(_restore_on_exit(asgiref.thread_locals()))
         if anyio.WORKER_THREADS.warn():
-            stack.enter_context(_restored(anyio.state_of_thread()))
-            stack.enter_context(anyio.claimed_for(loop))
+            stack.enter_context(_restore_on_exit(anyio.thread_locals()))
+            stack.enter_context(anyio.as_worker_thread(loop))
         yield
 
 
 @contextmanager
-def _restored(local: object) -> Generator[None, None, None]:
-    before = dict(vars(local))
+def _restore_on_exit(thread_local: object) -> Generator[None, None, None]:
+    """Restore the attributes of `thread_local` when the context ends."""
+    saved = dict(vars(thread_local))
     try:
         yield
     finally:
-        vars(local).clear()
-        vars(local).update(before)
+        vars(thread_local).clear()
+        vars(thread_local).update(saved)
 
 
 @contextmanager
@@ -69,8 +80,8 @@ def transactions_as_in_a_worker() -> Generator[None, None, None]:
     with ExitStack() as stack:
         if _uses_django():
             from streamfw.integrations.django.write_locks import locking_in_test_thread
-            from streamfw.orm.django_in_tests import hooks_afterwards
+            from streamfw.orm.django_in_tests import run_hooks_at_exit
 
             stack.enter_context(locking_in_test_thread())
-            stack.enter_context(hooks_afterwards())
+            stack.enter_context(run_hooks_at_exit())
         yield

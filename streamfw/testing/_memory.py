@@ -1,8 +1,13 @@
 """A memory broker that replaces an app's own broker in tests.
 
-It understands options for other brokers. It uses a source object's name and its routes (`streamfw.broker.Routed`).
-``ordered_by="partition"`` is a topic with one partition. The test provides transactions. What their handlers publish is
-sent after the commit. Everything else is a mistake, reported at build.
+`TestApp` and the sandbox create one `FakeBroker` for each broker of the app. Unlike a plain `MemoryBroker`, it accepts
+options that are meant for other brokers:
+- Of a source object, it uses the name and the routes (`streamfw.broker.Routed`).
+- ``ordered_by="partition"`` is a topic with one partition.
+- The test provides transactions, with ``TestApp(transaction=..)``. What their handlers publish is sent after the
+  commit.
+
+Everything else is a mistake, reported at build.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ from streamfw.broker import (
     Subscription,
     UnitOfWork,
 )
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
@@ -38,59 +43,65 @@ from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import LeaseLost, NeedsTestApp, PublishError, Rejected, SettleError, Unsupported
 from streamfw.features.shared.options import Shared
-from streamfw.features.shared.source import SharedSources
+from streamfw.features.shared.source import SharedLogConnection
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
-from streamfw.memory.store import Queue, Store, Stored
+from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 from streamfw.memory.transaction import MemoryTransaction
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, Ack, Outcome
 
 from ._broker_fields import Arrival, SourceWithFields, has_fields
-from ._of_caller import OfCaller, Uncommitted
-from ._routes import Routes
+from ._of_caller import FakeCallerUnit, UncommittedPublishes
+from ._routes import SubscriptionRoutes
 from ._savepoints import follow_savepoints
-from ._shared import JournalRows, MemoryJournal, MemoryLog
+from ._shared import JournalContent, MemoryJournal, MemoryLog
 from ._tables import MemoryRows
 
 TransactionFactory = Callable[[], AbstractAsyncContextManager[object]]
 logger = logging.getLogger("streamfw")
 
 
-class RoutedStore(Store):
-    """A store that also applies the routes of source objects. A message without a receiver waits if nothing claims its
-    name, and is dropped otherwise."""
+class RoutedStore(MemoryStore):
+    """A store that also applies the routes of source objects.
 
-    __slots__ = ("_ends", "arrivals", "routes", "rows")
+    A message without a receiver waits if nothing claims its name, and is dropped otherwise.
+    """
+
+    __slots__ = ("_next_offsets", "arrivals", "routes", "rows")
 
     def __init__(self, tables: TableRoutes) -> None:
         super().__init__()
-        self.routes = Routes()
+        self.routes = SubscriptionRoutes()
         self.rows = MemoryRows(tables)
-        self.arrivals: dict[tuple[int, str], Arrival] = {}
-        self._ends: Counter[str] = Counter()
+        self.arrivals: dict[tuple[int, str], Arrival] = {}  # by a message's sequence number and the name of its queue
+        self._next_offsets: Counter[str] = Counter()  # by name: the offset that the next message gets
 
     def _put(
-        self, message: Outgoing, size: int, stamp: float, queues: Iterable[Queue] | None, due: float | None
+        self, message: Outgoing, size: int, timestamp: float, queues: Iterable[MemoryQueue] | None, due: float | None
     ) -> None:
         if queues is None:
-            message = self.rows.arrived(message)
-            queues = self._reached(message)
+            message = self.rows.as_read_from_table(message)
+            queues = self._queues_for(message)
         queues = list(queues)
-        super()._put(message, size, stamp, queues, due)
+        super()._put(message, size, timestamp, queues, due)
         for name in {queue.name for queue in queues}:
-            self.arrivals[self._seq, name] = Arrival(message.name, self._ends[name])
-            self._ends[name] += 1
+            self.arrivals[self._last_seq, name] = Arrival(message.name, self._next_offsets[name])
+            self._next_offsets[name] += 1
 
-    def _reached(self, message: Outgoing) -> Iterable[Queue]:
-        reached = self.routes.reached(message.name, message.key, message.headers)
-        groups = {(subscription.name, subscription.group) for subscription in reached}
-        found = [queue for name, group in groups if (queue := self.topics.get(name, {}).get(group)) is not None]
-        return found if found or self.has_groups(message.name) else self.queues(message.name).values()
+    def _queues_for(self, message: Outgoing) -> Iterable[MemoryQueue]:
+        """Return the queues that receive `message` by the routes, or else where it waits if its name has no group."""
+        subscriptions = self.routes.subscriptions_for(message.name, message.key, message.headers)
+        groups = {(subscription.name, subscription.group) for subscription in subscriptions}
+        queues = [queue for name, group in groups if (queue := self.topics.get(name, {}).get(group)) is not None]
+        return queues if queues or self.has_groups(message.name) else self.queues(message.name).values()
 
 
-class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
-    """A memory broker instead of the broker `name`. `clock` measures its delays. `routes` and `real_url` are
-    those of that broker."""
+class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
+    """A memory broker that replaces the app's broker `name`.
+
+    `clock` measures its delays. `transaction` opens a transaction of the test. `routes` and `real_url` are those of the
+    replaced broker.
+    """
 
     def __init__(
         self,
@@ -107,10 +118,11 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
         self.routes = routes or TableRoutes()
         self._store = RoutedStore(self.routes)
         self.store = self._store
-        self.connection_type = StandInConnection
-        self.logs: dict[Queue, list[Stored]] = {}
-        self.journals: dict[tuple[str, str], JournalRows] = {}
-        self._connection: StandInConnection | None = None
+        self.connection_type = FakeConnection
+        # The log that shared readers read, by the queue that feeds it.
+        self.logs: dict[MemoryQueue, list[StoredMessage]] = {}
+        self.journals: dict[tuple[str, str], JournalContent] = {}  # by the identity of the log, and the group
+        self._connection: FakeConnection | None = None
         if clock is not None:
             self._store.clock = clock
 
@@ -124,11 +136,13 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
         if isinstance(subscription.source, Shared):
             return subscription.source.capabilities(super().capabilities_of(subscription))
         # `transactions` is declared here. `mistakes` explains what the test must provide.
-        orders = self.capabilities.ordered_by | {"partition"}
-        return msgspec.structs.replace(super().capabilities_of(subscription), ordered_by=orders, transactions=True)
+        orderings = self.capabilities.ordered_by | {"partition"}
+        return msgspec.structs.replace(super().capabilities_of(subscription), ordered_by=orderings, transactions=True)
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
-        """Those of memory, where the messages of a test are, and none of the real broker."""
+        """Return the exemptions of the memory broker and none of the real one, because a test's messages are
+        in memory.
+        """
         return super().exemptions_of(subscription)
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
@@ -152,87 +166,91 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
-        bodies = RowBodies(annotation)
+        bodies = RowBodyDecoder(annotation)
         self.store.rows.decoders[subscription.name] = bodies
         return bodies
 
     def new_connection(self) -> Connection:
-        self._connection = StandInConnection(self, self._store)
+        self._connection = FakeConnection(self, self._store)
         self._loop = asyncio.get_running_loop()
-        self.uncommitted = Uncommitted(self.store, self._loop)
+        self.uncommitted = UncommittedPublishes(self.store, self._loop)
         return self._connection
 
     def caller_transaction(self, connection: object) -> UnitOfWork:
         """Return a transaction that takes the place of the caller's."""
         assert self._connection is not None, "an app publishes only while it runs in memory"
-        return OfCaller(self._connection, self._loop, connection, self.uncommitted)
+        return FakeCallerUnit(self._connection, self._loop, connection, self.uncommitted)
 
-    def ready(self, subscription: Subscription) -> bool:
+    def has_ready_message(self, subscription: Subscription) -> bool:
         """Return whether a subscriber of this group could take a message now."""
         queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
-        shared = self._connection.shared_sources if self._connection is not None else ()
-        readers = [source.reader for source in shared if source.subscription is subscription]
+        shared_sources = self._connection.shared_sources if self._connection is not None else ()
+        readers = [source.reader for source in shared_sources if source.subscription is subscription]
         return (queue is not None and queue.ready) or any(reader.has_work for reader in readers)
 
 
-class StandInConnection(MemoryConnection, SharedSources, JournalStore):
-    """Opens sources with features that the memory broker lacks."""
+class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
+    """The connection of a `FakeBroker`.
 
-    def __init__(self, broker: StandIn, store: Store) -> None:
+    It adds shared readers, partition order and the test's transactions to memory.
+    """
+
+    def __init__(self, broker: FakeBroker, store: MemoryStore) -> None:
         super().__init__(broker, store)
-        self._stand_in = broker
+        self._fake_broker = broker
 
-    def _refuse(self, message: Outgoing) -> PublishError | None:
-        if (table := self._stand_in.routes.table_of(message.name)) is not None and table.payload is None:
+    def _permanent_error(self, message: Outgoing) -> PublishError | None:
+        if (table := self._fake_broker.routes.table_of(message.name)) is not None and table.payload is None:
             try:
                 fields_of(table, message)
             except Rejected as error:
                 return error
-        return super()._refuse(message)
+        return super()._permanent_error(message)
 
     async def open_log(self, log: object, subscription: Subscription | None = None) -> MemoryLog:
         assert subscription is not None
         queue = self._store.register(subscription.name, subscription.group)
-        return MemoryLog(self._stand_in.name, self._store, queue, self._stand_in.logs.setdefault(queue, []))
+        return MemoryLog(self._fake_broker.name, self._store, queue, self._fake_broker.logs.setdefault(queue, []))
 
     async def open_journal(self, identity: str, group: str, create: bool = True) -> MemoryJournal:
-        if not create and (identity, group) not in self._stand_in.journals:
+        if not create and (identity, group) not in self._fake_broker.journals:
             raise Removed(f"there is no shared group {group!r}")
-        return MemoryJournal(self._stand_in.journals.setdefault((identity, group), JournalRows()))
+        return MemoryJournal(self._fake_broker.journals.setdefault((identity, group), JournalContent()))
 
     async def drop_journal(self, identity: str, group: str) -> None:
-        self._stand_in.journals.pop((identity, group), JournalRows()).rows.clear()
+        self._fake_broker.journals.pop((identity, group), JournalContent()).rows.clear()
 
     async def close(self) -> None:
-        self._stand_in.uncommitted.discard()
+        self._fake_broker.uncommitted.discard()
         await self.close_shared()
         await super().close()
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        for one in subscriptions:  # before their groups exist, because a group without a route gets nothing
-            if not one.elsewhere:
-                self._stand_in.store.routes.add(one)
+        for subscription in subscriptions:  # before their groups exist, because a group without a route gets nothing
+            if not subscription.elsewhere:
+                self._fake_broker.store.routes.add(subscription)
         return await super().expect(subscriptions)
 
     async def open(self, subscription: Subscription) -> Source:
-        self._stand_in.store.routes.add(subscription)
+        self._fake_broker.store.routes.add(subscription)
         if isinstance(subscription.source, Shared):
             return await self.open_shared(subscription)
         if subscription.ordered_by != "partition" and not subscription.transactional:
             return await self._open_queue(subscription)
-        understood = copy.copy(subscription)
+        for_memory = copy.copy(subscription)
         if subscription.ordered_by == "partition":
-            understood.ordered_by = None
-        return _StandInSource(await self._open_queue(understood), subscription, self)
+            for_memory.ordered_by = None
+        return _FakeSource(await self._open_queue(for_memory), subscription, self)
 
     async def _open_queue(self, subscription: Subscription) -> Source:
-        if not has_fields(self._stand_in.real_url, subscription):
+        """Open a memory source. Its deliveries carry fields of the real broker, if `has_fields` says so."""
+        if not has_fields(self._fake_broker.real_url, subscription):
             return await super().open(subscription)
         self.require_open()
         queue = self._store.register(subscription.name, subscription.group)
         source = SourceWithFields(self, self._store, queue, subscription)
         source.subscription = subscription
-        source.arrivals = self._stand_in.store.arrivals
+        source.arrivals = self._fake_broker.store.arrivals
         self._sources.add(source)
         return source
 
@@ -240,19 +258,23 @@ class StandInConnection(MemoryConnection, SharedSources, JournalStore):
     async def transaction(self) -> AsyncGenerator[UnitOfWork, None]:
         """Yield a transaction for a handler on another broker: the test's, if it has given one."""
         async with (
-            super().transaction() if self._stand_in.transaction is None else self.transaction_of_test(()) as unit
+            super().transaction() if self._fake_broker.transaction is None else self.provided_transaction(()) as unit
         ):
             yield unit
 
     @asynccontextmanager
-    async def transaction_of_test(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[_OfTest, None]:
-        """Yield a transaction that commits the test's first, unless one of `deliveries` is lost."""
-        assert self._stand_in.transaction is not None, "refused at build"
-        unit = _OfTest(self, preview=self.preview, store=self._store)
+    async def provided_transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[_ProvidedUnit, None]:
+        """Yield a unit of work that wraps the test's transaction.
+
+        The test's transaction commits first, and only then are the unit's messages published. It rolls back unless the
+        unit is finished with an `Ack` and none of `deliveries` is lost.
+        """
+        assert self._fake_broker.transaction is not None, "refused at build"
+        unit = _ProvidedUnit(self, preview=self.preview, store=self._store)
         unit.deliveries = deliveries
         failure: BaseException | None = None
         with suppress(_RollBack):
-            async with self._stand_in.transaction() as connection, AsyncExitStack() as listeners:
+            async with self._fake_broker.transaction() as connection, AsyncExitStack() as listeners:
                 unit.connection = connection
                 unit.savepoint = await follow_savepoints(connection, unit.watch, listeners)
                 try:
@@ -262,18 +284,18 @@ class StandInConnection(MemoryConnection, SharedSources, JournalStore):
                     raise
                 finally:
                     unit.end()
-                if not unit.finished:
+                if not unit.should_commit:
                     raise _RollBack
         if failure is not None:
             raise failure  # the transaction swallowed the handler's error
-        if unit.finished:  # only now, because the test's commit may fail
+        if unit.should_commit:  # only now, because the test's commit may fail
             await MemoryTransaction.finish(unit, ACK)
 
 
-class _StandInSource(Source):
+class _FakeSource(Source):
     """A memory source with one partition, or with the test's transactions."""
 
-    def __init__(self, inner: Source, subscription: Subscription, connection: StandInConnection) -> None:
+    def __init__(self, inner: Source, subscription: Subscription, connection: FakeConnection) -> None:
         self._inner = inner
         self._connection = connection
         self._partition = 0 if subscription.ordered_by == "partition" else None
@@ -302,26 +324,29 @@ class _StandInSource(Source):
 
     @asynccontextmanager
     async def transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[UnitOfWork, None]:
-        async with self._connection.transaction_of_test(deliveries) as unit:
+        async with self._connection.provided_transaction(deliveries) as unit:
             yield unit
-        if unit.finished:
-            for lost in await self._inner.settle([Settlement(delivery, ACK) for delivery in deliveries]):
-                logger.warning("%s", lost)
+        if unit.should_commit:
+            for error in await self._inner.settle([Settlement(delivery, ACK) for delivery in deliveries]):
+                logger.warning("%s", error)
 
 
 class _RollBack(Exception):
     """Leaves the test's transaction so that it rolls back."""
 
 
-class _OfTest(MemoryTransaction):
-    """Its `finish` only notes the outcome, because the test's transaction commits when it is left."""
+class _ProvidedUnit(MemoryTransaction):
+    """A unit of work in the test's transaction.
+
+    `finish` only records the outcome, because that transaction commits when its context ends.
+    """
 
     deliveries: Sequence[Delivery] = ()
-    finished = False
+    should_commit = False
 
     async def finish(self, outcome: Outcome) -> None:
         self.end()
         for delivery in self.deliveries:
             if delivery.lost:
                 raise LeaseLost(delivery, "given back when its source closed")
-        self.finished = isinstance(outcome, Ack)
+        self.should_commit = isinstance(outcome, Ack)

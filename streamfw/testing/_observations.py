@@ -1,4 +1,6 @@
-"""Observations of an app for a test: received and published messages, and assertions about them."""
+"""The base class of `TestApp` and `SyncTestApp`: an app's received and published messages, and assertions
+about them.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, overload
 from streamfw.app import App
 from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.brokerkit.own_tables.publishing import ROWS
+from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec import Codec, JsonCodec, decoded
 from streamfw.errors import NotRunning
 from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
-from streamfw.util.conversions import member_value
+from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.switch import Switch
 
-from ._records import Published, Received, Sent, Watched
+from ._records import Published, Received, SentMessage, SubscriberRecorder
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -35,28 +37,33 @@ ANYTHING: Final = object()
 class Observations(ABC):
     """The records of `TestApp` and `SyncTestApp`. They can also be read after the app has ended."""
 
-    _A_SETTLE = "an `await tb.settle()`"  # for errors
+    _SETTLE_HINT = "an `await tb.settle()`"  # how error messages name the call that lets handlers run
     app: App
-    _watched: list[Watched]
-    _routes: dict[str, TableRoutes]
+    _recorders: list[SubscriberRecorder]  # one per subscriber, with what it has received
+    _routes: dict[str, TableRoutes]  # by broker. It is set only when the test app is entered.
 
     def __init__(self, app: App) -> None:
-        kit = type(self).__name__
-        require_app(app, kit, f"write {kit}(app) with the App that has your handlers, or {kit}(App(ship)) for one")
+        class_name = type(self).__name__
+        require_app(
+            app,
+            class_name,
+            f"write {class_name}(app) with the App that has your handlers, or {class_name}(App(ship)) for one",
+        )
         self.app = app
-        self._cleared_sent = 0
-        self._cleared_entries: dict[Watched, int] = {}
+        self._sent_before_clear = 0  # the number of published messages at the last `clear`
+        # The number of each subscriber's entries at the last `clear`.
+        self._received_before_clear: dict[SubscriberRecorder, int] = {}
 
     def clear(self) -> None:
         """Forget what was published and received so far, so that later assertions count from here.
 
         Messages that wait stay in their queues, and errors of handlers are still raised.
         """
-        self._require_observed()
-        self._cleared_sent = len(self._sent())
-        self._cleared_entries = {one: len(one.entries) for one in self._watched}
+        self._require_entered()
+        self._sent_before_clear = len(self._sent())
+        self._received_before_clear = {recorder: len(recorder.entries) for recorder in self._recorders}
 
-    # -- looking
+    # -- reading the records
 
     @overload
     def received(self, who: Who) -> list[Received[Any]]: ...
@@ -70,19 +77,19 @@ class Observations(ABC):
         `who` is a handler, its name, or a name that it subscribes to (in any group). The value has the type of the
         handler's annotation, or of `kind`. Raises `LookupError` if `who` matches no subscriber.
         """
-        who = member_value(who)
-        found: list[Received[Any]] = []
-        for one in self._called(who):
-            source = one.built.subscription.source
-            codec = one.built.declaration.codec or self._codec
-            codec = ROWS if isinstance(source, QueueTable) and source.payload is None else codec
+        who = enum_value(who)
+        received: list[Received[Any]] = []
+        for recorder in self._find_subscribers(who):
+            source = recorder.built.subscription.source
+            codec = recorder.built.declaration.codec or self._codec
+            codec = ROW_CODEC if isinstance(source, QueueTable) and source.payload is None else codec
             decode = None if kind is None else codec.decoder(kind)
-            for entry in one.entries[self._cleared_entries.get(one, 0) :]:
-                if not one.was_for(who, entry):
+            for entry in recorder.entries[self._received_before_clear.get(recorder, 0) :]:
+                if not recorder.was_for(who, entry):
                     continue
                 value = entry.value if decode is None else decoded(decode, entry.message.body)
-                found.append(Received(value, entry.message, entry.outcome, entry.error, one.where_of(entry)))
-        return found
+                received.append(Received(value, entry.message, entry.outcome, entry.error, recorder.where_of(entry)))
+        return received
 
     @overload
     def dead_letters(self, who: Who) -> list[Received[Any]]: ...
@@ -93,7 +100,7 @@ class Observations(ABC):
     def dead_letters(self, who: Who, kind: Any = None) -> list[Received[Any]]:
         """Return those of `received` that became dead letters. The reason is ``outcome.reason``."""
         received = self.received(who) if kind is None else self.received(who, kind)
-        return [one for one in received if isinstance(one.outcome, DeadLetter)]
+        return [record for record in received if isinstance(record.outcome, DeadLetter)]
 
     @overload
     def published(self, name: str) -> list[Published[Any]]: ...
@@ -106,8 +113,8 @@ class Observations(ABC):
 
         The value is decoded as `kind`, by default as plain values (dict, list, text, numbers).
         """
-        self._require_observed()
-        name = member_value(name)
+        self._require_entered()
+        name = enum_value(name)
         decode = self._codec_of(name).decoder(Any if kind is None else kind)
         return [
             Published(decoded(decode, message.body), message, broker)
@@ -120,23 +127,23 @@ class Observations(ABC):
     def assert_acked(self, who: Who, *, times: int | None = None) -> list[Received[Any]]:
         """Assert that `times` deliveries (None: at least one) were acknowledged. Return them."""
         __tracebackhide__ = True
-        return self._assert_ended(who, Ack, "acknowledged", times, "")
+        return self._assert_outcome(who, Ack, "acknowledged", times, "")
 
     def assert_retried(self, who: Who, *, times: int | None = None) -> list[Received[Any]]:
         """Assert that `times` deliveries (None: at least one) were to be retried. Return them."""
         __tracebackhide__ = True
-        return self._assert_ended(who, Retry, "retried", times, "")
+        return self._assert_outcome(who, Retry, "retried", times, "")
 
     def assert_dropped(self, who: Who, *, times: int | None = None) -> list[Received[Any]]:
         """Assert that `times` deliveries (None: at least one) were discarded. Return them."""
         __tracebackhide__ = True
-        return self._assert_ended(who, Drop, "dropped", times, "")
+        return self._assert_outcome(who, Drop, "dropped", times, "")
 
     def assert_dead_lettered(self, who: Who, *, times: int | None = None, reason: str = "") -> list[Received[Any]]:
         """Assert that `times` deliveries (None: at least one) became dead letters, with `reason` in their reason.
         Return them."""
         __tracebackhide__ = True
-        return self._assert_ended(who, DeadLetter, "put to the dead letter", times, reason)
+        return self._assert_outcome(who, DeadLetter, "put to the dead letter", times, reason)
 
     def assert_published(
         self, name: str, payload: object = ANYTHING, *, times: int | None = None
@@ -144,49 +151,56 @@ class Observations(ABC):
         """Assert that `times` messages (None: at least one) were published to `name`. With a payload, only messages
         equal to it count, decoded as its type. Return them."""
         __tracebackhide__ = True
-        name = member_value(name)
-        everything = self.published(name)
-        found = everything
-        what = ""
+        name = enum_value(name)
+        published = self.published(name)
+        matches = published
+        payload_text = ""
         if payload is not ANYTHING:
-            found = [one for one in self._decodable(name, type(payload)) if one.value == payload]
-            what = f" equal to {payload!r}"
-        if not _enough(len(found), times):
+            matches = [record for record in self._published_as(name, type(payload)) if record.value == payload]
+            payload_text = f" equal to {payload!r}"
+        if not _count_matches(len(matches), times):
             names = ", ".join(dict.fromkeys(repr(message.name) for _, message in self._sent_since_clear())) or "nothing"
             raise AssertionError(
-                f"{len(found)} messages{what} were published to {name!r}, not {_wanted(times)}"
-                f"{_listed(everything, f'there was nothing else; published to were: {names}')}"
+                f"{len(matches)} messages{payload_text} were published to {name!r}, not {_describe_times(times)}"
+                f"{_format_records(published, f'there was nothing else; published to were: {names}')}"
             )
-        return found
+        return matches
 
-    def _assert_ended(
-        self, who: Who, kind: type[Outcome], words: str, times: int | None, reason: str
+    def _assert_outcome(
+        self, who: Who, outcome_type: type[Outcome], outcome_text: str, times: int | None, reason: str
     ) -> list[Received[Any]]:
-        __tracebackhide__ = True
-        who = member_value(who)
-        received = self.received(who)
-        found = [
-            one
-            for one in received
-            if isinstance(one.outcome, kind) and (not reason or reason in getattr(one.outcome, "reason", ""))
-        ]
-        if not _enough(len(found), times):
-            where = " and ".join(where for one in self._called(who) for where in one.meant_by(who))
-            because = f" with {reason!r} in the reason" if reason else ""
-            raise AssertionError(
-                f"{len(found)} deliveries to {where} were {words}{because}, not {_wanted(times)}"
-                f"{_listed(received, f'it received nothing; was there {self._A_SETTLE}?')}"
-            )
-        return found
+        """Assert that `times` deliveries (None: at least one) had this outcome, with `reason` in its reason.
 
-    # -- finding
+        Return them.
+        """
+        __tracebackhide__ = True
+        who = enum_value(who)
+        received = self.received(who)
+        matches = [
+            record
+            for record in received
+            if isinstance(record.outcome, outcome_type)
+            and (not reason or reason in getattr(record.outcome, "reason", ""))
+        ]
+        if not _count_matches(len(matches), times):
+            where = " and ".join(
+                where for recorder in self._find_subscribers(who) for where in recorder.names_matching(who)
+            )
+            reason_text = f" with {reason!r} in the reason" if reason else ""
+            raise AssertionError(
+                f"{len(matches)} deliveries to {where} were {outcome_text}{reason_text}, not {_describe_times(times)}"
+                f"{_format_records(received, f'it received nothing; was there {self._SETTLE_HINT}?')}"
+            )
+        return matches
+
+    # -- helpers
 
     @abstractmethod
-    def _sent(self) -> list[Sent]:
+    def _sent(self) -> list[SentMessage]:
         """Return all published messages, in order."""
 
-    def _sent_since_clear(self) -> list[Sent]:
-        return self._sent()[self._cleared_sent :]
+    def _sent_since_clear(self) -> list[SentMessage]:
+        return self._sent()[self._sent_before_clear :]
 
     @property
     def _codec(self) -> Codec:
@@ -194,47 +208,55 @@ class Observations(ABC):
         return codec
 
     def _codec_of(self, name: str) -> Codec:
+        """Return the codec for the messages that were published to `name`, judged by the first of them."""
         first = [(broker, message) for broker, message in self._sent_since_clear() if message.name == name][:1]
         if first and first[0][1].headers.get(CONTENT_TYPE) == "application/json" != self._codec.content_type:
-            return JsonCodec()  # `Finished`
+            return JsonCodec()  # a job's `Finished` event is JSON, whatever the app's codec is
         tables = [self._routes[broker].table_of(name) for broker, _ in first if broker in self._routes]
-        return ROWS if any(table and table.payload is None for table in tables) else self._codec
+        return ROW_CODEC if any(table and table.payload is None for table in tables) else self._codec
 
-    def _require_observed(self) -> None:
+    def _require_entered(self) -> None:
         if not hasattr(self, "_routes"):
             raise NotRunning(f"this {type(self).__name__} was not entered: use it in a `with` block")
 
-    def _called(self, who: Who) -> list[Watched]:
-        self._require_observed()
-        found = [one for one in self._watched if one.meant_by(who)]
-        if not found:
-            names = [one.built.declaration.name for one in self._watched]
-            handlers = [getattr(d.handler, "__name__", "") for one in self._watched for d, _ in one.built.handlers]
-            known = near(who if isinstance(who, str) else "", [name for name in (*handlers, *names) if name])
-            raise LookupError(f"the app has no subscriber {who!r}{known}")
-        return found
+    def _find_subscribers(self, who: Who) -> list[SubscriberRecorder]:
+        """Return the records of the subscribers that `who` names. Raises `LookupError` if there is none."""
+        self._require_entered()
+        matches = [recorder for recorder in self._recorders if recorder.names_matching(who)]
+        if not matches:
+            names = [recorder.built.declaration.name for recorder in self._recorders]
+            handlers = [
+                getattr(declaration.handler, "__name__", "")
+                for recorder in self._recorders
+                for declaration, _ in recorder.built.handlers
+            ]
+            suggestion = near(who if isinstance(who, str) else "", [name for name in (*handlers, *names) if name])
+            raise LookupError(f"the app has no subscriber {who!r}{suggestion}")
+        return matches
 
-    def _decodable(self, name: str, kind: type[Any]) -> list[Published[Any]]:
+    def _published_as(self, name: str, kind: type[Any]) -> list[Published[Any]]:
+        """Return the messages published to `name` that can be decoded as `kind`, and skip the others."""
         decode = self._codec_of(name).decoder(kind)
-        found: list[Published[Any]] = []
-        for one in self.published(name):
+        records: list[Published[Any]] = []
+        for record in self.published(name):
             try:
-                found.append(Published(decoded(decode, one.message.body), one.message, one.broker))
+                records.append(Published(decoded(decode, record.message.body), record.message, record.broker))
             except Exception:  # another type, so it is not equal
                 continue
-        return found
+        return records
 
 
-def _enough(count: int, times: int | None) -> bool:
+def _count_matches(count: int, times: int | None) -> bool:
     return count > 0 if times is None else count == times
 
 
-def _wanted(times: int | None) -> str:
+def _describe_times(times: int | None) -> str:
     return "at least one" if times is None else str(times)
 
 
-def _listed(records: Sequence[object], nothing: str) -> str:
+def _format_records(records: Sequence[object], if_empty: str) -> str:
+    """Return the end of an assertion's message: the first 20 records, or the text `if_empty` if there are none."""
     if not records:
-        return f"; {nothing}"
+        return f"; {if_empty}"
     lines = [f"\n  {record}" for record in records[:20]]
     return ":" + "".join(lines) + (f"\n  and {len(records) - 20} more" if len(records) > 20 else "")

@@ -1,4 +1,8 @@
-"""A partitioned log in process: the positional one of the two synthetic brokers."""
+"""An in-process partitioned log like Kafka's: one of the two synthetic brokers of `streamfw.testing.synthetic`.
+
+It is "positional": a group does not acknowledge single messages, but commits one position per partition. That position
+is the watermark, the lowest offset that is not settled yet.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +42,8 @@ class PositionalBroker(Broker):
     partition.
 
     A key belongs to one partition, and a partition to one source of a group. When a source joins or leaves, partitions
-    move. The former owner holds its pump, lets running handlers finish for at most `drain` seconds, commits, and drops
-    queued messages. It commits when nothing is open, and after `commit_every` settlements. There are no retries,
+    move. The former owner pauses its pump, lets running handlers finish for at most `drain` seconds, commits, and drops
+    queued messages. It commits when nothing is in flight, and after `commit_every` settlements. There are no retries,
     releases, delays or dead letters on the server.
     """
 
@@ -59,19 +63,20 @@ class PositionalBroker(Broker):
         self.partitions = partitions
         self.commit_every = commit_every
         self.drain = drain
+        # By topic, then by partition and offset. None is a marker.
         self._logs: dict[str, list[list[Record | None]]] = {}
-        self._groups: dict[tuple[str, str], Group[PositionalSource]] = {}
-        self._turn = 0
+        self._groups: dict[tuple[str, str], Group[PositionalSource]] = {}  # by topic and group
+        self._round_robin = 0  # spreads messages without a key over the partitions
 
     def new_connection(self) -> Connection:
         return PositionalConnection(self)
 
-    # What a test does to it
+    # Faults and queries for tests
 
     async def revoke(self, name: str, group: str = "default", *, abrupt: bool = False) -> None:
         """Move every partition to the next member, or back to the only one.
 
-        With `abrupt` it happens without warning, as after a session timeout: nothing is held, drained or committed.
+        With `abrupt` it happens without warning, as after a session timeout: nothing is paused, drained or committed.
         """
         await self.group(name, group).rebalance(rotate=True, abrupt=abrupt)
 
@@ -89,11 +94,13 @@ class PositionalBroker(Broker):
     # The server's side
 
     def log(self, name: str) -> list[list[Record | None]]:
+        """Return the partitions of the topic `name`, and create it if it is missing."""
         if name not in self._logs:
             self._logs[name] = [[] for _ in range(self.partitions)]
         return self._logs[name]
 
     def group(self, name: str, group: str) -> Group[PositionalSource]:
+        """Return the consumer group `group` of the topic `name`, and create it if it is missing."""
         key = (name, group)
         if key not in self._groups:
             self._groups[key] = Group(self.partitions, self.drain)
@@ -103,9 +110,10 @@ class PositionalBroker(Broker):
         return any(topic == name for topic, _ in self._groups)
 
     def append(self, message: Outgoing, stamp: float) -> None:
+        """Append `message` with the timestamp `stamp` to the partition of its key, and wake that partition's owners."""
         if message.key is None:
-            self._turn += 1
-            partition = self._turn % self.partitions
+            self._round_robin += 1
+            partition = self._round_robin % self.partitions
         else:
             partition = zlib.crc32(message.key.encode(errors="surrogatepass")) % self.partitions
         log = self.log(message.name)[partition]
@@ -125,7 +133,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class PositionalConnection(Connection):
-    """See `streamfw.broker.Connection`."""
+    """A connection to a `PositionalBroker`."""
 
     def __init__(self, broker: PositionalBroker) -> None:
         self._broker = broker
@@ -147,23 +155,23 @@ class PositionalConnection(Connection):
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         self.require_open()
-        answers = [self._refuse(message) for message in messages]
-        stamp = time.time()
-        for message, error in zip(messages, answers, strict=True):
+        errors = [self._refusal_of(message) for message in messages]
+        timestamp = time.time()
+        for message, error in zip(messages, errors, strict=True):
             if error is None:
-                self._broker.append(message, stamp)
-        return answers
+                self._broker.append(message, timestamp)
+        return errors
 
-    def _refuse(self, message: Outgoing) -> PublishError | None:
+    def _refusal_of(self, message: Outgoing) -> PublishError | None:
         if not message.kept and not self._broker.has_groups(message.name):
             return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
         limit = self._broker.capabilities.max_body
         if limit is not None and len(message.body) > limit:
-            why = f"the body has {len(message.body)} bytes, and the limit is {limit}"
-            return TooLarge(why, name=message.name, message_id=message.message_id)
+            reason = f"the body has {len(message.body)} bytes, and the limit is {limit}"
+            return TooLarge(reason, name=message.name, message_id=message.message_id)
         if message.delay > 0:
-            why = f"delay={message.delay}: a log has no delayed publishing"
-            return Rejected(why, name=message.name, message_id=message.message_id)
+            reason = f"delay={message.delay}: a log has no delayed publishing"
+            return Rejected(reason, name=message.name, message_id=message.message_id)
         return None
 
     async def check(self) -> Health:
@@ -179,12 +187,12 @@ class PositionalConnection(Connection):
 class Assignment:
     """One partition while it is assigned to a source. Deliveries refer to it, so late settlements are recognised."""
 
-    __slots__ = ("live", "mark", "partition")
+    __slots__ = ("is_owned", "partition", "watermark")
 
     def __init__(self, partition: int, start: int) -> None:
         self.partition = partition
-        self.mark = Watermark(start)
-        self.live = True
+        self.watermark = Watermark(start)
+        self.is_owned = True
 
 
 class PositionalDelivery(Delivery, gc=False, kw_only=True):
@@ -195,7 +203,7 @@ class PositionalDelivery(Delivery, gc=False, kw_only=True):
 
 
 class PositionalSource(Source):
-    """See `streamfw.broker.Source`."""
+    """One member of a consumer group. It reads the partitions that the group assigns to it."""
 
     def __init__(self, connection: PositionalConnection, broker: PositionalBroker, subscription: Subscription) -> None:
         self._connection = connection
@@ -203,13 +211,14 @@ class PositionalSource(Source):
         self._group = broker.group(subscription.name, subscription.group)
         self._log = broker.log(subscription.name)
         self._subscription = subscription
-        self._assigned: dict[int, Assignment] = {}
-        self._out: dict[Assignment, dict[int, PositionalDelivery]] = {}
-        self._settled = 0  # settlements since the last commit
-        self._waiter: asyncio.Future[None] | None = None
-        self._stopped = False
-        self._closed = False
-        self._session_lost = False
+        self._assigned: dict[int, Assignment] = {}  # by partition
+        # Unsettled deliveries, by assignment and offset.
+        self._in_flight: dict[Assignment, dict[int, PositionalDelivery]] = {}
+        self._settled_since_commit = 0  # counts towards `commit_every`
+        self._waiter: asyncio.Future[None] | None = None  # what a `fetch` without messages waits for
+        self._stopped = False  # `fetch` returns nothing any more
+        self._closed = False  # it has left its group for good
+        self._session_lost = False  # the group has removed it, and `fetch` raises until `reopen`
 
     async def reopen(self) -> None:
         self._connection.require_open()
@@ -233,11 +242,11 @@ class PositionalSource(Source):
             await self._waiter
 
     def _read(self, limit: int, max_bytes: int) -> list[PositionalDelivery]:
-        """Read the partitions in turn, so that each gets its share."""
+        """Read the partitions round-robin, so that each gets its share."""
         deliveries: list[PositionalDelivery] = []
         for partition in list(self._assigned):
             assignment = self._assigned.pop(partition)
-            self._assigned[partition] = assignment
+            self._assigned[partition] = assignment  # moves it to the end, so the next read starts with another one
             max_bytes -= self._read_partition(assignment, deliveries, limit, max_bytes)
             if len(deliveries) >= limit or max_bytes <= 0:
                 break
@@ -246,26 +255,29 @@ class PositionalSource(Source):
     def _read_partition(
         self, assignment: Assignment, deliveries: list[PositionalDelivery], limit: int, max_bytes: int
     ) -> int:
-        """Append available messages and return their bytes. Positions are held while they are read."""
+        """Append the partition's available messages to `deliveries`, and return the size of their bodies in bytes.
+
+        Each offset stays open in the watermark until it is settled.
+        """
         log = self._log[assignment.partition]
-        mark = assignment.mark
+        watermark = assignment.watermark
         size = 0
-        out = self._out[assignment]
-        while mark.end < len(log) and len(deliveries) < limit:
-            record = log[mark.end]
+        in_flight = self._in_flight[assignment]
+        while watermark.end < len(log) and len(deliveries) < limit:
+            record = log[watermark.end]
             if record is None:
-                mark.skip(mark.end + 1)
+                watermark.skip(watermark.end + 1)
                 continue
             if deliveries and size + len(record.message.body) > max_bytes:
                 break
             size += len(record.message.body)
-            offset = mark.end
-            mark.hold(offset)
-            out[offset] = self._delivery(record, assignment, offset)
-            deliveries.append(out[offset])
+            offset = watermark.end
+            watermark.hold(offset)
+            in_flight[offset] = self._make_delivery(record, assignment, offset)
+            deliveries.append(in_flight[offset])
         return size
 
-    def _delivery(self, record: Record, assignment: Assignment, offset: int) -> PositionalDelivery:
+    def _make_delivery(self, record: Record, assignment: Assignment, offset: int) -> PositionalDelivery:
         message = record.message
         lanes = {"key": message.key, "partition": assignment.partition, None: None}
         return PositionalDelivery(
@@ -294,83 +306,92 @@ class PositionalSource(Source):
                 raise Unsupported(f"a log cannot settle with {settlement.outcome!r}: it only moves on")
         errors = [error for settlement in settlements if (error := self._resolve(settlement.delivery)) is not None]
         for assignment in self._assigned.values():
-            if self._settled >= self._broker.commit_every or not assignment.mark.open:
+            if self._settled_since_commit >= self._broker.commit_every or not assignment.watermark.open:
                 self._commit(assignment)
-        if self._settled >= self._broker.commit_every:
-            self._settled = 0
+        if self._settled_since_commit >= self._broker.commit_every:
+            self._settled_since_commit = 0
         return errors
 
     def _resolve(self, delivery: Delivery) -> SettleError | None:
+        """Mark `delivery` as settled. Return an error if its partition is lost, or if it was settled before."""
         assert isinstance(delivery, PositionalDelivery)
         assignment = delivery.assignment
-        if not assignment.live:
+        if not assignment.is_owned:
             return PartitionRevoked(delivery, f"partition {assignment.partition} was taken away before it was settled")
-        if not assignment.mark.resolve(delivery.offset):
+        if not assignment.watermark.resolve(delivery.offset):
             return StaleDelivery(delivery, "settled already")
-        del self._out[assignment][delivery.offset]
-        self._settled += 1
+        del self._in_flight[assignment][delivery.offset]
+        self._settled_since_commit += 1
         return None
 
     def _commit(self, assignment: Assignment) -> None:
-        """Commit. Never lower than before, and only as the owner: `give_up` commits before the partition moves."""
+        """Commit the watermark of a partition, but never a lower position than before.
+
+        Only the owner commits: `give_up` does so before the partition moves.
+        """
         committed = self._group.committed
-        committed[assignment.partition] = max(assignment.mark.position, committed.get(assignment.partition, 0))
+        committed[assignment.partition] = max(assignment.watermark.position, committed.get(assignment.partition, 0))
 
     async def flush(self, deadline: float) -> None:
         self._connection.require_open()
         for assignment in self._assigned.values():
             self._commit(assignment)
 
-    # Partitions come and go
+    # Rebalancing
 
     def take_on(self, partition: int, start: int) -> None:
-        """Take `partition`, from position `start` on."""
+        """Start reading `partition` at the position `start`."""
         assignment = Assignment(partition, start)
         self._assigned[partition] = assignment
-        self._out[assignment] = {}
+        self._in_flight[assignment] = {}
         self.wake()
 
     async def give_up(self, partitions: Iterable[int], drain: float, abrupt: bool) -> None:
-        """Give up our own ones among `partitions`: hold, let running handlers finish, commit, and drop queued
-        messages."""
+        """Give up those of `partitions` that this source owns.
+
+        Unless the change is `abrupt`: pause the pump, let running handlers finish for at most `drain` seconds, commit,
+        and drop queued messages.
+        """
         pump = self._subscription.pump
         if not abrupt:
             pump.hold()
             await pump.quiesce(drain, self.holds_back)
         for partition in partitions:
-            self._lose(partition, commit=not abrupt)
+            self._unassign(partition, commit=not abrupt)
         if not abrupt:
             pump.release(drop=lambda delivery: delivery.lost)
 
     def holds_back(self, delivery: Delivery) -> bool:
+        """Return whether `delivery` keeps a later, settled offset of its partition from being committed."""
         assert isinstance(delivery, PositionalDelivery)
-        return delivery.assignment.live and delivery.assignment.mark.behind(delivery.offset)
+        return delivery.assignment.is_owned and delivery.assignment.watermark.behind(delivery.offset)
 
-    def _lose(self, partition: int, commit: bool) -> None:
+    def _unassign(self, partition: int, commit: bool) -> None:
+        """Stop owning `partition`, and mark its unsettled deliveries as lost."""
         assignment = self._assigned.pop(partition, None)
         if assignment is None:
             return
         if commit:
             self._commit(assignment)
-        assignment.live = False
-        for delivery in self._out.pop(assignment).values():
+        assignment.is_owned = False
+        for delivery in self._in_flight.pop(assignment).values():
             delivery.lost = True
 
     def lose_session(self) -> None:
-        """Note that the group has removed us. Nothing can be committed any more."""
+        """Record that the group has removed this source. Nothing can be committed any more."""
         self._session_lost = True
-        self._leave(commit=False)
+        self._leave_group(commit=False)
 
-    def _leave(self, commit: bool) -> None:
+    def _leave_group(self, commit: bool) -> None:
         if self in self._group.members:
             self._group.members.remove(self)
         for partition in list(self._assigned):
-            self._lose(partition, commit)
-        for partition in [p for p, owner in self._group.owner.items() if owner is self]:
+            self._unassign(partition, commit)
+        for partition in [partition for partition, owner in self._group.owner.items() if owner is self]:
             del self._group.owner[partition]
         self.wake()
 
-    # The end
+    # Stopping
 
     async def stop(self) -> None:
         self._stopped = True
@@ -381,7 +402,7 @@ class PositionalSource(Source):
             return
         self._closed = True
         self._stopped = True
-        self._leave(commit=True)
+        self._leave_group(commit=True)
         await self._group.rebalance()
 
     def health(self) -> Health:

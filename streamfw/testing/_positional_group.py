@@ -7,27 +7,27 @@ from collections.abc import Iterable
 from typing import Generic, Protocol, TypeVar
 
 
-class Member(Protocol):
+class GroupMember(Protocol):
     """A source in a group."""
 
     def take_on(self, partition: int, start: int) -> None:
-        """Begin to read `partition` at the position `start`."""
+        """Start reading `partition` at the position `start`."""
 
     async def give_up(self, partitions: Iterable[int], drain: float, abrupt: bool) -> None:
         """Stop reading those of `partitions` that this member owns. Unless the change is `abrupt`, running handlers get
         `drain` seconds to finish, and the member commits its positions."""
 
 
-M = TypeVar("M", bound=Member)
+MemberT = TypeVar("MemberT", bound=GroupMember)
 
 
-class Group(Generic[M]):
+class Group(Generic[MemberT]):
     """A consumer group of one topic, with the owner and committed position of each partition."""
 
     def __init__(self, partitions: int, drain: float) -> None:
-        self.members: list[M] = []
-        self.owner: dict[int, M] = {}
-        self.committed: dict[int, int] = {}
+        self.members: list[MemberT] = []
+        self.owner: dict[int, MemberT] = {}  # by partition
+        self.committed: dict[int, int] = {}  # the committed position, by partition
         self._partitions = partitions
         self._drain = drain
         self._lock = asyncio.Lock()
@@ -35,39 +35,56 @@ class Group(Generic[M]):
     async def rebalance(self, *, rotate: bool = False, abrupt: bool = False) -> None:
         """Distribute the partitions evenly, and move as few as possible.
 
-        All former owners give up their partitions before the new ones take them, so no partition has two owners.
+        With `rotate`, every partition moves to the next member instead. With `abrupt`, no handlers are drained and
+        nothing is committed. All former owners give up their partitions before the new ones take them, so no partition
+        has two owners.
         """
         async with self._lock:
-            wanted = self._spread(rotate)
-            moving = [p for p, owner in self.owner.items() if rotate or wanted.get(p) is not owner]
-            losers = {self.owner[p] for p in moving}
-            await asyncio.gather(*(m.give_up(moving, 0.0 if abrupt else self._drain, abrupt) for m in losers))
+            new_owners = self._assign_partitions(rotate)
+            moving = [
+                partition for partition, owner in self.owner.items() if rotate or new_owners.get(partition) is not owner
+            ]
+            former_owners = {self.owner[partition] for partition in moving}
+            await asyncio.gather(
+                *(member.give_up(moving, 0.0 if abrupt else self._drain, abrupt) for member in former_owners)
+            )
             for partition in moving:
                 self.owner.pop(partition, None)  # a member that closed meanwhile has removed its own
             # A member may have left while the others drained. Then another rebalance follows.
-            for partition, member in wanted.items():
+            for partition, member in new_owners.items():
                 if partition not in self.owner and member in self.members:
                     self.owner[partition] = member
                     member.take_on(partition, self.committed.get(partition, 0))
 
-    def _spread(self, rotate: bool) -> dict[int, M]:
-        """Return the new owners. Members differ by one partition at most, with as few moves as possible."""
+    def _assign_partitions(self, rotate: bool) -> dict[int, MemberT]:
+        """Return the new owner of each partition.
+
+        Members differ by one partition at most, with as few moves as possible.
+        """
         if not self.members:
             return {}
         if rotate:
             count = len(self.members)
-            place = {m: i for i, m in enumerate(self.members)}
+            index_of = {member: i for i, member in enumerate(self.members)}
             return {
-                p: self.members[(place[self.owner[p]] + 1 if p in self.owner else p) % count]
-                for p in range(self._partitions)
+                partition: self.members[
+                    (index_of[self.owner[partition]] + 1 if partition in self.owner else partition) % count
+                ]
+                for partition in range(self._partitions)
             }
-        each, more = divmod(self._partitions, len(self.members))
-        room = {m: each + (i < more) for i, m in enumerate(self.members)}
-        wanted: dict[int, M] = {}
+        share, remainder = divmod(self._partitions, len(self.members))
+        capacity = {member: share + (i < remainder) for i, member in enumerate(self.members)}
+        new_owners: dict[int, MemberT] = {}
         for partition, owner in self.owner.items():
-            if room.get(owner, 0) > 0:
-                room[owner] -= 1
-                wanted[partition] = owner
-        free = [m for m, places in room.items() for _ in range(places)]
-        wanted.update(zip((p for p in range(self._partitions) if p not in wanted), free, strict=True))
-        return wanted
+            if capacity.get(owner, 0) > 0:
+                capacity[owner] -= 1
+                new_owners[partition] = owner
+        free_slots = [member for member, slots in capacity.items() for _ in range(slots)]
+        new_owners.update(
+            zip(
+                (partition for partition in range(self._partitions) if partition not in new_owners),
+                free_slots,
+                strict=True,
+            )
+        )
+        return new_owners

@@ -1,4 +1,7 @@
-"""A broker that pushes over channels, in process: the other one of the two synthetic brokers."""
+"""An in-process broker that pushes messages over channels, like RabbitMQ.
+
+It is one of the two synthetic brokers of `streamfw.testing.synthetic`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from streamfw.errors import (
 from streamfw.message import Outgoing
 from streamfw.outcome import RELEASE, Ack, Drop
 
-from ._push_channel import Channel, Item, Queue
+from ._push_channel import Channel, Queue, QueuedMessage
 
 PARKED = ""
 """The queue that keeps dead letters until a group subscribes. The first group takes it over."""
@@ -34,8 +37,8 @@ class PushBroker(Broker):
     """Fanout exchanges with one queue per group. Messages are pushed over channels and acknowledged by tags.
 
     A channel has at most `prefetch` unacknowledged messages. Tags start at 1 on each channel. Acknowledgements are
-    written once per turn of the event loop, and are lost if the channel breaks before. A message without a queue is
-    `Unroutable`. Single messages can be released. There are no retries with a pause, no attempt counts, and no order
+    written once per iteration of the event loop, and are lost if the channel breaks before. A message without a queue
+    is `Unroutable`. Single messages can be released. There are no retries with a delay, no attempt counts, and no order
     over several consumers.
     """
 
@@ -45,15 +48,15 @@ class PushBroker(Broker):
         super().__init__(url)
         self.frames = 0
         """How many acknowledgements were written, for tests of how they are grouped."""
-        self._exchanges: dict[str, dict[str, Queue]] = {}
+        self._exchanges: dict[str, dict[str, Queue]] = {}  # queues by name and group
         self._channels: list[Channel] = []
-        self._seq = 0
+        self._seq = 0  # the number of the last routed message
         self._down = False
 
     def new_connection(self) -> Connection:
         return PushConnection(self)
 
-    # What a test does to it
+    # Faults for tests
 
     def cut(self) -> None:
         """Break every channel, as a network failure does. Unacknowledged messages return to their queue."""
@@ -93,18 +96,23 @@ class PushBroker(Broker):
             self.declare(name, PARKED)
 
     def route(self, message: Outgoing, stamp: float) -> bool:
+        """Put `message` with the timestamp `stamp` into each queue of its exchange. Return False if there is none."""
         queues = self._exchanges.get(message.name)
         if not queues:
             return False
         self._seq += 1
         for queue in queues.values():
-            queue.messages.append(Item(self._seq, message, stamp))
+            queue.messages.append(QueuedMessage(self._seq, message, stamp))
             queue.push()
         return True
 
     def channel(
-        self, queue: Queue, window: int, receive: Callable[[int, Item], None], broken: Callable[[], None]
+        self, queue: Queue, window: int, receive: Callable[[int, QueuedMessage], None], broken: Callable[[], None]
     ) -> Channel:
+        """Open a channel that consumes `queue`, with at most `window` unacknowledged messages.
+
+        `receive` gets each message with its tag. `broken` is called if the channel breaks.
+        """
         channel = Channel(self, queue, window, receive, broken)
         self._channels.append(channel)
         queue.consumers.append(channel)
@@ -116,7 +124,7 @@ class PushBroker(Broker):
 
 
 class PushConnection(Connection):
-    """See `streamfw.broker.Connection`."""
+    """A connection to a `PushBroker`."""
 
     def __init__(self, broker: PushBroker) -> None:
         self._broker = broker
@@ -146,19 +154,19 @@ class PushConnection(Connection):
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         self.require_open()
-        stamp = time.time()
-        return [self._publish(message, stamp) for message in messages]
+        timestamp = time.time()
+        return [self._publish(message, timestamp) for message in messages]
 
-    def _publish(self, message: Outgoing, stamp: float) -> PublishError | None:
-        where = {"name": message.name, "message_id": message.message_id}
+    def _publish(self, message: Outgoing, timestamp: float) -> PublishError | None:
+        message_fields = {"name": message.name, "message_id": message.message_id}
         if self._broker.down:
-            return Unavailable(f"{self._broker.describe()} cannot be reached", **where)
+            return Unavailable(f"{self._broker.describe()} cannot be reached", **message_fields)
         if message.delay > 0:
-            return Rejected(f"delay={message.delay}: this broker has no delayed publishing", **where)
+            return Rejected(f"delay={message.delay}: this broker has no delayed publishing", **message_fields)
         if any(value is None for _, value in message.headers.pairs):
-            return Rejected("a header without a value cannot travel on this broker", **where)
-        if not self._broker.route(message, stamp):
-            return Unroutable("no group has subscribed, and this broker keeps nothing for later", **where)
+            return Rejected("a header without a value cannot travel on this broker", **message_fields)
+        if not self._broker.route(message, timestamp):
+            return Unroutable("no group has subscribed, and this broker keeps nothing for later", **message_fields)
         return None
 
     async def check(self) -> Health:
@@ -172,17 +180,17 @@ class PushConnection(Connection):
 
 
 class PushDelivery(Delivery, gc=False, kw_only=True):
-    """`tag` is valid only on the channel with the number `epoch`."""
+    """A pushed message. `tag` is valid only on the channel with the number `epoch`."""
 
     epoch: int
     tag: int
 
 
 class PushSource(Source):
-    """See `streamfw.broker.Source`.
+    """Consumes one queue over one channel at a time, and buffers pushed messages until they are fetched.
 
-    `_out` has every unsettled tag of the current channel in rising order, fetched or buffered. All tags before the
-    first one are settled, so one multiple acknowledgement can cover many.
+    `_in_flight` has every unsettled tag of the current channel in rising order, fetched or buffered. All tags before
+    the first one are settled, so one multiple acknowledgement can cover many.
     """
 
     def __init__(self, connection: PushConnection, broker: PushBroker, subscription: Subscription) -> None:
@@ -190,11 +198,11 @@ class PushSource(Source):
         self._broker = broker
         self._subscription = subscription
         self._queue = broker.declare(subscription.name, subscription.group)
-        self._channel: Channel | None = None
-        self._epoch = 0
-        self._buffer: deque[PushDelivery] = deque()
-        self._out: dict[int, PushDelivery] = {}
-        self._waiter: asyncio.Future[None] | None = None
+        self._channel: Channel | None = None  # None before `reopen`, and after it has broken or closed
+        self._epoch = 0  # the number of the current channel
+        self._buffer: deque[PushDelivery] = deque()  # pushed, but not fetched yet
+        self._in_flight: dict[int, PushDelivery] = {}
+        self._waiter: asyncio.Future[None] | None = None  # what a `fetch` without messages waits for
         self._stopped = False
         self._closed = False
 
@@ -205,12 +213,12 @@ class PushSource(Source):
             self._epoch += 1
             # Pushing begins before `channel` returns, so the source must know the channel's number before.
             self._channel = self._broker.channel(
-                self._queue, self._subscription.prefetch, self._received, self._channel_broke
+                self._queue, self._subscription.prefetch, self._on_message, self._on_channel_broken
             )
 
-    # What the channel calls: neither may suspend or raise
+    # The channel's callbacks. Neither may suspend or raise.
 
-    def _received(self, tag: int, item: Item) -> None:
+    def _on_message(self, tag: int, item: QueuedMessage) -> None:
         message = item.message
         delivery = PushDelivery(
             name=message.name,
@@ -222,19 +230,19 @@ class PushSource(Source):
             epoch=self._epoch,
             tag=tag,
         )
-        self._out[tag] = delivery
+        self._in_flight[tag] = delivery
         self._buffer.append(delivery)
         self._wake()
 
-    def _channel_broke(self) -> None:
+    def _on_channel_broken(self) -> None:
         self._channel = None
-        self._forget_out()
+        self._lose_in_flight()
         self._wake()
 
-    def _forget_out(self) -> None:
-        for delivery in self._out.values():
+    def _lose_in_flight(self) -> None:
+        for delivery in self._in_flight.values():
             delivery.lost = True
-        self._out.clear()
+        self._in_flight.clear()
         self._buffer.clear()
 
     def _wake(self) -> None:
@@ -249,13 +257,13 @@ class PushSource(Source):
             if self._stopped:
                 return ()
             if self._buffer:
-                return self._take(limit, max_bytes)
+                return self._take_buffered(limit, max_bytes)
             if self._channel is None:
                 raise BrokerUnavailable(f"{self._subscription!r}: the channel was closed by the server")
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
 
-    def _take(self, limit: int, max_bytes: int) -> list[PushDelivery]:
+    def _take_buffered(self, limit: int, max_bytes: int) -> list[PushDelivery]:
         taken: list[PushDelivery] = []
         while self._buffer and len(taken) < limit:
             max_bytes -= len(self._buffer[0].body)
@@ -272,29 +280,33 @@ class PushSource(Source):
             if not isinstance(settlement.outcome, Ack | Drop) and settlement.outcome is not RELEASE:
                 raise Unsupported(f"this broker cannot settle with {settlement.outcome!r}")
         errors: list[SettleError] = []
-        done: list[int] = []
+        tags_to_ack: list[int] = []
         for settlement in settlements:
             delivery = settlement.delivery
             assert isinstance(delivery, PushDelivery)
-            if delivery.epoch != self._epoch or self._out.pop(delivery.tag, None) is None or self._channel is None:
+            if (
+                delivery.epoch != self._epoch
+                or self._in_flight.pop(delivery.tag, None) is None
+                or self._channel is None
+            ):
                 errors.append(StaleDelivery(delivery, "settled already, or its channel is gone"))
             elif settlement.outcome is RELEASE:
                 self._channel.requeue(delivery.tag)
             else:
-                done.append(delivery.tag)
-        self._acknowledge(done)
+                tags_to_ack.append(delivery.tag)
+        self._acknowledge(tags_to_ack)
         return errors
 
     def _acknowledge(self, tags: list[int]) -> None:
-        """Acknowledge with one frame up to the first open tag, and singly beyond."""
+        """Acknowledge the `tags` below the first unsettled tag with one frame, and each later one with its own."""
         if not tags or self._channel is None:
             return
         tags.sort()
-        first_open = next(iter(self._out), tags[-1] + 1)
-        together = [tag for tag in tags if tag < first_open]
-        if together:
-            self._channel.ack(together[-1], multiple=True)
-        for tag in tags[len(together) :]:
+        first_unsettled = next(iter(self._in_flight), tags[-1] + 1)
+        in_one_frame = [tag for tag in tags if tag < first_unsettled]
+        if in_one_frame:
+            self._channel.ack(in_one_frame[-1], multiple=True)
+        for tag in tags[len(in_one_frame) :]:
             self._channel.ack(tag, multiple=False)
 
     async def flush(self, deadline: float) -> None:
@@ -306,15 +318,18 @@ class PushSource(Source):
             except TimeoutError:
                 pass  # at most until the deadline, as the contract says
 
-    # The end
+    # Stopping
 
     async def stop(self) -> None:
-        """Return pushed messages that were not fetched at once, because they will not be handled here."""
+        """Stop consuming, and requeue at once the messages that were pushed but not fetched.
+
+        They will not be handled here.
+        """
         self._stopped = True
         if self._channel is not None:
             self._channel.cancel()
             for delivery in self._buffer:
-                del self._out[delivery.tag]
+                del self._in_flight[delivery.tag]
                 self._channel.requeue(delivery.tag)
         self._buffer.clear()
         self._wake()
@@ -326,7 +341,7 @@ class PushSource(Source):
         self._closed = True
         channel = self._channel
         self._channel = None
-        self._forget_out()
+        self._lose_in_flight()
         if channel is not None:
             channel.close()
 

@@ -1,4 +1,4 @@
-"""Queues and channels of the push broker."""
+"""Queues and channels of `PushBroker`, the synthetic broker that behaves like RabbitMQ."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ import msgspec
 from streamfw.message import Outgoing
 
 
-class Item(msgspec.Struct, frozen=True, gc=False):
-    """One message in one queue."""
+class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
+    """One message in one queue.
+
+    `seq` is its number in publish order, by which a requeued message regains its position.
+    """
 
     seq: int
     message: Outgoing
@@ -22,29 +25,29 @@ class Item(msgspec.Struct, frozen=True, gc=False):
 
 
 class Queue:
-    """Messages in order, and the channels that consume them in turn."""
+    """Messages in order, and the channels that consume them round-robin."""
 
     def __init__(self) -> None:
-        self.messages: deque[Item] = deque()
+        self.messages: deque[QueuedMessage] = deque()
         self.consumers: deque[Channel] = deque()
 
     def push(self) -> None:
         """Push as many messages as the consumers' windows allow."""
         while self.messages:
-            channel = next((c for c in self.consumers if len(c.unacked) < c.window), None)
+            channel = next((consumer for consumer in self.consumers if len(consumer.unacked) < consumer.window), None)
             if channel is None:
                 return
             self.consumers.remove(channel)
             self.consumers.append(channel)
             channel.deliver(self.messages.popleft())
 
-    def requeue(self, items: Sequence[Item]) -> None:
+    def requeue(self, items: Sequence[QueuedMessage]) -> None:
         for item in items:
-            insort(self.messages, item, key=lambda i: i.seq)
+            insort(self.messages, item, key=lambda queued: queued.seq)
         self.push()
 
 
-class Server(Protocol):
+class ChannelOwner(Protocol):
     """What a channel needs from its broker. The channel adds each acknowledgement that it writes to `frames`."""
 
     frames: int
@@ -54,30 +57,35 @@ class Server(Protocol):
 
 
 class Channel:
-    """Both ends of a channel: tags from 1, a window, and a writer that writes once per turn of the event loop."""
+    """Both ends of a channel, the client's and the server's.
+
+    Delivery tags start at 1. `window` limits the unacknowledged messages. The client's frames are buffered, and the
+    server reads them once per iteration of the event loop.
+    """
 
     def __init__(
         self,
-        broker: Server,
+        broker: ChannelOwner,
         queue: Queue,
         window: int,
-        receive: Callable[[int, Item], None],
+        receive: Callable[[int, QueuedMessage], None],
         broken: Callable[[], None],
     ) -> None:
         self.window = window
-        self.unacked: dict[int, Item] = {}
+        self.unacked: dict[int, QueuedMessage] = {}  # by tag
         self.open = True
         self._broker = broker
         self._queue = queue
-        self._receive = receive
-        self._broken = broken
-        self._tag = 0
-        self._frames: list[Callable[[], None]] = []
+        self._on_message = receive
+        self._on_broken = broken
+        self._last_tag = 0
+        # Each is the function that the server runs when it reads the frame.
+        self._unread_frames: list[Callable[[], None]] = []
 
-    def deliver(self, item: Item) -> None:
-        self._tag += 1
-        self.unacked[self._tag] = item
-        self._receive(self._tag, item)
+    def deliver(self, item: QueuedMessage) -> None:
+        self._last_tag += 1
+        self.unacked[self._last_tag] = item
+        self._on_message(self._last_tag, item)
 
     # The client's frames
 
@@ -85,10 +93,10 @@ class Channel:
         """Acknowledge `tag`, with `multiple` also all before it. An unknown tag is a protocol error, which would end a
         real channel."""
         self._broker.frames += 1
-        self._write(lambda: self._acked(tag, multiple))
+        self._write(lambda: self._on_ack(tag, multiple))
 
     def requeue(self, tag: int) -> None:
-        self._write(lambda: self._requeued(tag))
+        self._write(lambda: self._on_requeue(tag))
 
     async def written(self) -> None:
         """Wait until the server has read everything written before."""
@@ -97,25 +105,25 @@ class Channel:
         await read.wait()
 
     def _write(self, frame: Callable[[], None]) -> None:
-        if not self._frames:
-            asyncio.get_running_loop().call_soon(self._serve)
-        self._frames.append(frame)
+        if not self._unread_frames:
+            asyncio.get_running_loop().call_soon(self._read_frames)
+        self._unread_frames.append(frame)
 
-    # The server's reading of them
+    # The server's side
 
-    def _serve(self) -> None:
-        frames = self._frames
-        self._frames = []
+    def _read_frames(self) -> None:
+        frames = self._unread_frames
+        self._unread_frames = []
         for frame in frames:
             frame()
         if self.open:
             self._queue.push()
 
-    def _acked(self, tag: int, multiple: bool) -> None:
-        for each in [t for t in self.unacked if t <= tag] if multiple else [tag]:
-            del self.unacked[each]
+    def _on_ack(self, tag: int, multiple: bool) -> None:
+        for acked_tag in [unacked_tag for unacked_tag in self.unacked if unacked_tag <= tag] if multiple else [tag]:
+            del self.unacked[acked_tag]
 
-    def _requeued(self, tag: int) -> None:
+    def _on_requeue(self, tag: int) -> None:
         self._queue.requeue([self.unacked.pop(tag)])
 
     def cancel(self) -> None:
@@ -126,20 +134,20 @@ class Channel:
     def close(self) -> None:
         """Close properly: written frames are read first."""
         if self.open:
-            self._serve()
-            self._end()
+            self._read_frames()
+            self._shut_down()
 
     def break_off(self) -> None:
         """Break the connection: unread frames are lost."""
         if self.open:
-            self._end()
-            self._broken()
+            self._shut_down()
+            self._on_broken()
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         self.open = False
         self.cancel()
         self._broker.forget(self)
         items = list(self.unacked.values())
         self.unacked = {}
-        self._frames.clear()
+        self._unread_frames.clear()
         self._queue.requeue(items)

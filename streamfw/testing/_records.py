@@ -1,4 +1,8 @@
-"""Records of received and published messages, for tests."""
+"""Records the messages that an app receives and publishes during a test.
+
+`TestApp` wraps each subscriber in a `SubscriberRecorder`, and all connections in one `PublishRecorder`. Tests read the
+results as `Received` and `Published`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from typing import Any, Generic, TypeVar
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
 from streamfw.codec import decoded
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.outbox import Emitting
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.built import BuiltSubscriber
@@ -21,17 +25,17 @@ from streamfw.errors import PublishError, Unroutable
 from streamfw.errors.endings import ends_app
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
-from streamfw.outbox.outbox import queue_of, restored, waits
+from streamfw.outbox.outbox import is_waiting_row, queue_of, restore_message
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Release
 from streamfw.outcome.deciding import Ending
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 
-from ._memory import StandInConnection
+from ._memory import FakeConnection
 
 T_co = TypeVar("T_co", covariant=True)
-Sent = tuple[str, Outgoing]  # the name of a broker, and a message that it has accepted
-Publish = Callable[..., Awaitable[Sequence[PublishError | None]]]
+SentMessage = tuple[str, Outgoing]  # the name of a broker, and a message that it has accepted
+PublishFunction = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +43,7 @@ class Received(Generic[T_co]):
     """One delivery to one subscriber. A retried message has several.
 
     - `value`: the decoded body, or its bytes if it could not be decoded.
-    - `message`: key, headers, attempt and the rest, as they were when the handler began.
+    - `message`: key, headers, attempt and the rest, as they were when the handler started.
     - `outcome`: an `Ack`, `Retry`, `Drop` or `DeadLetter`. It is None while the handler runs. It stays None if the
       handler was cancelled or its transaction broke, in which case the message is delivered again.
     - `error`: what the handler raised, except outcomes.
@@ -55,9 +59,12 @@ class Received(Generic[T_co]):
     def __str__(self) -> str:
         message = self.message
         key = f" key={message.key!r}" if message.key is not None else ""
-        error = f" after {_short(self.error)}" if self.error is not None else ""
-        end = "nothing decided" if self.outcome is None else _short(self.outcome)
-        return f"message {message.message_id} attempt {message.attempt}{key}: {_short(self.value)} -> {end}{error}"
+        error = f" after {_short_repr(self.error)}" if self.error is not None else ""
+        outcome = "nothing decided" if self.outcome is None else _short_repr(self.outcome)
+        return (
+            f"message {message.message_id} attempt {message.attempt}{key}: {_short_repr(self.value)} -> "
+            f"{outcome}{error}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,21 +80,22 @@ class Published(Generic[T_co]):
         message = self.message
         key = f" key={message.key!r}" if message.key is not None else ""
         delay = f" delay={message.delay:g}" if message.delay else ""
-        return f"message {message.message_id}{key}{delay}: {_short(self.value)}"
+        return f"message {message.message_id}{key}{delay}: {_short_repr(self.value)}"
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 200 else f"{text[:197]}..."
 
 
-class Entry:
-    """An incomplete `Received`."""
+class DeliveryRecord:
+    """The mutable record of one delivery. It is filled in while the handler runs, and tests see it as a `Received`."""
 
-    __slots__ = ("cancelled", "case", "decided", "delivery", "error", "message", "outcome", "value")
+    __slots__ = ("cancelled", "case", "delivery", "error", "is_decided", "message", "outcome", "value")
 
     def __init__(self, delivery: Message, value: Any) -> None:
         self.delivery = delivery  # kept, so that its id stays unique
+        # A copy, as it was when the handler started.
         self.message = Message(
             name=delivery.name,
             body=delivery.body,
@@ -100,29 +108,30 @@ class Entry:
         self.value = self.message if value is delivery else value
         self.outcome: Outcome | None = None
         self.error: BaseException | None = None
-        self.cancelled: BaseException | None = None
-        self.decided = False
-        self.case: Declaration | None = None
+        self.cancelled: BaseException | None = None  # the `CancelledError` that the handler got
+        self.is_decided = False
+        self.case: Declaration | None = None  # the case of a switch that got the message
 
 
-class Watched:
-    """One observed subscriber. Its plan uses `call` and `decided`.
+class SubscriberRecorder:
+    """Records the deliveries of one subscriber. `TestApp` hooks `wrap_call` and `record_outcome` into the subscriber's
+    plan.
 
-    `failed` is called with each error of the handler. `ended` is called with the outcome of each delivery. None:
-    undecided, and it will be delivered again.
+    - `on_error`: called with each error of the handler.
+    - `on_outcome`: called with the outcome of each delivery. A released delivery has none, and is delivered again.
     """
 
     def __init__(
         self,
         built: BuiltSubscriber,
-        failed: Callable[[Watched, Entry, BaseException], None],
-        ended: Callable[[Watched, Message, Outcome], None],
+        on_error: Callable[[SubscriberRecorder, DeliveryRecord, BaseException], None],
+        on_outcome: Callable[[SubscriberRecorder, Message, Outcome], None],
     ) -> None:
         self.built = built
-        self._failed = failed
-        self._ended = ended
-        self.entries: list[Entry] = []
-        self._current: dict[int, Entry] = {}
+        self._on_error = on_error
+        self._on_outcome = on_outcome
+        self.entries: list[DeliveryRecord] = []
+        self._latest_entries: dict[int, DeliveryRecord] = {}  # by the `id` of the delivery
         if built.switching is not None:
             calls = built.switching.calls
             for name, case in zip(calls, built.handlers, strict=True):
@@ -136,27 +145,29 @@ class Watched:
     def pump(self) -> Any:
         return self.built.pump
 
-    def meant_by(self, who: object) -> list[str]:
-        """Return the name of this subscriber if `who` means it, or else the names of the cases that `who` means."""
-        if _means(who, self.built.declaration):
+    def names_matching(self, who: object) -> list[str]:
+        """Return the name of this subscriber if `who` matches it, or else the names of its switch's cases
+        that match.
+        """
+        if _matches(who, self.built.declaration):
             return [self.where]
-        return [case.where for case, _ in self.built.handlers if _means(who, case)]
+        return [case.where for case, _ in self.built.handlers if _matches(who, case)]
 
-    def was_for(self, who: object, entry: Entry) -> bool:
+    def was_for(self, who: object, entry: DeliveryRecord) -> bool:
         """Return whether `who` is the whole subscriber, or the case that got this entry."""
-        return _means(who, self.built.declaration) or (entry.case is not None and _means(who, entry.case))
+        return _matches(who, self.built.declaration) or (entry.case is not None and _matches(who, entry.case))
 
-    def where_of(self, entry: Entry) -> str:
+    def where_of(self, entry: DeliveryRecord) -> str:
         """Return the name of the subscriber, with the case that got this entry."""
         return self.where if entry.case is None else entry.case.where
 
-    # -- what the pump does with it
+    # -- hooks that the pump calls
 
-    def call(self, inner: Call) -> Call:
-        """Return `inner`, and record its arguments and results."""
+    def wrap_call(self, inner: Call) -> Call:
+        """Return a wrapper of the handler's call `inner` that records each delivery, and a cancellation."""
 
-        async def call_watched(message: Any) -> Any:
-            entries = self._begin(message)
+        async def call_recorded(message: Any) -> Any:
+            entries = self._record_call(message)
             try:
                 result = await inner(message)
             except asyncio.CancelledError as error:
@@ -165,23 +176,26 @@ class Watched:
                 raise
             return ACK if result is None else result  # None would skip the policy
 
-        return call_watched
+        return call_recorded
 
     def _call_case(self, case: Handler, inner: Call, message: Message) -> Awaitable[object]:
-        slot = SLOT.get()  # It has the delivery, even if middleware has passed on another message.
-        entry = self._current[id(slot.handled or slot.message)]
+        """Call one case of a switch, and record that case and its decoded value in the delivery's entry."""
+        slot = CURRENT_WORKER.get()  # It has the delivery, even if middleware has passed on another message.
+        entry = self._latest_entries[id(slot.current_of_group or slot.message)]
         entry.case = case.declaration
-        if (value := self._value(message, case.compiled)) is not message:
+        if (value := self._decode_value(message, case.compiled)) is not message:
             entry.value = value
         return inner(message)
 
-    def _begin(self, message: Any) -> list[Entry]:
+    def _record_call(self, message: Any) -> list[DeliveryRecord]:
+        """Add and return an entry for `message`, or one for each message of a batch."""
         if isinstance(message, MessageBatch):
             pairs = zip(message.messages, message.values, strict=True)
-            return [self._note(delivery, value) for delivery, value in pairs]
-        return [self._note(message, self._value(message, self.built.compiled))]
+            return [self._add_entry(delivery, value) for delivery, value in pairs]
+        return [self._add_entry(message, self._decode_value(message, self.built.compiled))]
 
-    def _value(self, delivery: Message, compiled: Compiled) -> Any:
+    def _decode_value(self, delivery: Message, compiled: Compiled) -> Any:
+        """Return the body as the handler gets it, or its bytes if it cannot be decoded."""
         if (decode := compiled.names.get("_decode")) is None:
             return delivery  # the handler takes only the message
         try:
@@ -189,181 +203,205 @@ class Watched:
         except Exception:  # the handler's own call will raise a DecodeError
             return delivery.body
 
-    def _note(self, delivery: Message, value: Any) -> Entry:
-        entry = Entry(delivery, value)
-        self._current[id(delivery)] = entry
+    def _add_entry(self, delivery: Message, value: Any) -> DeliveryRecord:
+        entry = DeliveryRecord(delivery, value)
+        self._latest_entries[id(delivery)] = entry
         self.entries.append(entry)
         return entry
 
-    def decided(self, ending: Ending, outcome: Outcome) -> None:
-        """See `Policy.witness`."""
+    def record_outcome(self, ending: Ending, outcome: Outcome) -> None:
+        """Record the outcome of a delivery and its handler's error, and pass both on.
+
+        This is the `Policy.witness` hook.
+        """
         message = ending.message
         result = ending.error
-        entry = self._current.get(id(message))
-        if entry is None or entry.decided:  # an undecodable element, for which no handler was called
-            entry = self._note(message, message.body)
-        entry.decided = True
+        entry = self._latest_entries.get(id(message))
+        if entry is None or entry.is_decided:  # an undecodable element, for which no handler was called
+            entry = self._add_entry(message, message.body)
+        entry.is_decided = True
         if isinstance(result, BaseException) and _is_failure(result):
             entry.error = result
             if result.__cause__ is None and isinstance(result, TimeoutError) and entry.cancelled is not None:
                 result.__cause__ = entry.cancelled  # its traceback shows the handler
         if not isinstance(outcome, Release):
             entry.outcome = ACK if outcome is SETTLED else outcome
-            self._ended(self, entry.message, entry.outcome)
+            self._on_outcome(self, entry.message, entry.outcome)
         if entry.error is not None:
-            self._failed(self, entry, entry.error)
+            self._on_error(self, entry, entry.error)
 
 
-def _means(who: object, d: Declaration) -> bool:
+def _matches(who: object, declaration: Declaration) -> bool:
+    """Return whether `who` is the declaration's handler or switch, or one of its names."""
     if isinstance(who, str):
-        return who in (getattr(d.handler, "__name__", None), d.name, d.where)
-    return who == d.handler or (d.switch is not None and who is d.switch.owner)
+        return who in (getattr(declaration.handler, "__name__", None), declaration.name, declaration.where)
+    return who == declaration.handler or (declaration.switch is not None and who is declaration.switch.owner)
 
 
 def _is_failure(error: BaseException) -> bool:
-    """The test learns of an error that ends the app from the app itself."""
+    """Return whether `error` is a handler's failure.
+
+    An error that ends the app is not, because the app raises it itself.
+    """
     return not isinstance(error, Outcome | asyncio.CancelledError) and not ends_app(error)
 
 
-class Outbox:
-    """Messages published by the app's connections.
+class PublishRecorder:
+    """Records the messages that the app's connections publish, by patching their methods.
 
-    - `sending`: called with each message before it is sent, because it may be handled before its publisher gets the
-      answer.
-    - `refused`: called with each message that was not accepted.
-    - `asides`: brokers and names to which the runtime itself publishes dead letters.
+    - `on_sending`: called with each message before it is sent, because it may be handled before its publisher gets the
+      reply.
+    - `on_refused`: called with each message that was not accepted.
+    - `dead_letter_targets`: brokers and names to which the runtime itself publishes dead letters. These are not
+      recorded.
     """
 
     def __init__(
         self,
-        sending: Callable[[str, Outgoing], None],
-        refused: Callable[[str, Outgoing], None],
-        asides: set[tuple[str, str | None]],
+        on_sending: Callable[[str, Outgoing], None],
+        on_refused: Callable[[str, Outgoing], None],
+        dead_letter_targets: set[tuple[str, str | None]],
     ) -> None:
-        self.messages: list[Sent] = []
-        self.under_way = 0
-        self._stored: set[tuple[str, str, str]] = set()
-        self._sending = sending
-        self._refused = refused
-        self._asides = asides
+        self.messages: list[SentMessage] = []  # the accepted messages, in order
+        self.in_flight = 0  # the number of publish calls that have not returned
+        # Broker, name and id of recorded messages that wait in a store.
+        self._awaiting_relay: set[tuple[str, str, str]] = set()
+        self._on_sending = on_sending
+        self._on_refused = on_refused
+        self._dead_letter_targets = dead_letter_targets
 
     def watch(self, broker: str, connection: Connection) -> None:
         """Record everything published on `connection` from now on."""
 
-        async def watched(publish: Publish, messages: Sequence[Outgoing], *more: str) -> Sequence[PublishError | None]:
+        async def publish_recorded(
+            publish: PublishFunction, messages: Sequence[Outgoing], *extra_args: str
+        ) -> Sequence[PublishError | None]:
             for message in messages:
-                self._sending(broker, message)
-            self.under_way += 1
-            answers: Sequence[PublishError | BaseException | None] = [asyncio.CancelledError()] * len(messages)
+                self._on_sending(broker, message)
+            self.in_flight += 1
+            # If `publish` raises, every message counts as refused.
+            results: Sequence[PublishError | BaseException | None] = [asyncio.CancelledError()] * len(messages)
             try:
-                answers = await publish(messages, *more)
-                given = answers
-                return given
+                results = await publish(messages, *extra_args)
+                returned = results
+                return returned
             finally:
-                self.under_way -= 1
+                self.in_flight -= 1
                 for index, message in enumerate(messages):
-                    answer = answers[index] if answers else None
-                    is_unheard = isinstance(answer, Unroutable) and is_broadcast(message.name)
-                    self._answered(broker, message, answer is None or is_unheard)
+                    result = results[index] if results else None
+                    is_broadcast_without_listeners = isinstance(result, Unroutable) and is_broadcast(message.name)
+                    self._record_result(broker, message, result is None or is_broadcast_without_listeners)
 
-        vars(connection)["publish"] = partial(watched, connection.publish)
+        vars(connection)["publish"] = partial(publish_recorded, connection.publish)
         if type(Emitting.of(connection)).emit is not vars(Connection)["emit"]:  # the default publishes
-            vars(connection)["emit"] = partial(watched, Emitting.of(connection).emit)
-        if not isinstance(connection, StandInConnection):  # its transactions publish with `connection.publish`
+            vars(connection)["emit"] = partial(publish_recorded, Emitting.of(connection).emit)
+        if not isinstance(connection, FakeConnection):  # its transactions publish with `connection.publish`
             self._watch_transactions(broker, connection)
 
     def _watch_transactions(self, broker: str, connection: Connection) -> None:
         """Record what transactions of `connection` publish, after the commit, because it is invisible before."""
         open_ = connection.open
 
-        async def open_watched(subscription: Subscription) -> Source:
+        async def open_recorded(subscription: Subscription) -> Source:
             source = await open_(subscription)
             begin = source.transaction
             if not subscription.transactional:
                 return source
 
-            def begin_watched(deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
-                return self._noting(broker, begin(deliveries))
+            def begin_recorded(deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
+                return self._recording_transaction(broker, begin(deliveries))
 
-            vars(source)["transaction"] = begin_watched
+            vars(source)["transaction"] = begin_recorded
             return source
 
-        vars(connection)["open"] = open_watched
+        vars(connection)["open"] = open_recorded
         if not isinstance(connection, MemoryConnection):  # its transactions publish with `connection.publish`
             transaction = Transactions.of(connection).transaction
-            vars(connection)["transaction"] = lambda: self._noting(broker, transaction())
+            vars(connection)["transaction"] = lambda: self._recording_transaction(broker, transaction())
 
-    def _noting(
-        self, broker: str, entered: AbstractAsyncContextManager[UnitOfWork]
+    def _recording_transaction(
+        self, broker: str, transaction: AbstractAsyncContextManager[UnitOfWork]
     ) -> AbstractAsyncContextManager[UnitOfWork]:
-        if isinstance(entered, UnitOfWork) and entered.publishes:  # not wrapped, because it still gets its terms
-            self._note_with_commit(broker, entered)
-            return entered
-        return self._noting_inside(broker, entered)
+        """Return `transaction` with hooks that record its publishes when it commits."""
+        # Not wrapped, because it still gets its terms.
+        if isinstance(transaction, UnitOfWork) and transaction.publishes:
+            self._record_on_commit(broker, transaction)
+            return transaction
+        return self._record_after_entering(broker, transaction)
 
     @asynccontextmanager
-    async def _noting_inside(
-        self, broker: str, entered: AbstractAsyncContextManager[UnitOfWork]
+    async def _record_after_entering(
+        self, broker: str, transaction: AbstractAsyncContextManager[UnitOfWork]
     ) -> AsyncIterator[UnitOfWork]:
-        async with entered as unit:
+        async with transaction as unit:
             if unit.publishes:
-                self._note_with_commit(broker, unit)
+                self._record_on_commit(broker, unit)
             yield unit
 
-    def _note_with_commit(self, broker: str, unit: UnitOfWork) -> None:
+    def _record_on_commit(self, broker: str, unit: UnitOfWork) -> None:
+        """Patch `unit`, so that its publishes are recorded when it commits, except those that a savepoint
+        has undone.
+        """
         finish = unit.finish
         published: list[tuple[Outgoing, Callable[[], bool]]] = []
 
-        async def watched(publish: Publish, messages: Sequence[Outgoing], *more: str) -> Sequence[PublishError | None]:
-            answers = await publish(messages, *more)
-            stands = unit.watch.point() if unit.watch is not None else lambda: True
-            published.extend((m, stands) for index, m in enumerate(messages) if not answers or answers[index] is None)
-            return answers
+        async def publish_recorded(
+            publish: PublishFunction, messages: Sequence[Outgoing], *extra_args: str
+        ) -> Sequence[PublishError | None]:
+            results = await publish(messages, *extra_args)
+            is_not_undone = unit.watch.point() if unit.watch is not None else lambda: True
+            published.extend(
+                (message, is_not_undone)
+                for index, message in enumerate(messages)
+                if not results or results[index] is None
+            )
+            return results
 
-        async def finish_watched(outcome: Outcome) -> None:
-            accepted = [message for message, stands in published if stands()]
+        async def finish_recorded(outcome: Outcome) -> None:
+            accepted = [message for message, is_not_undone in published if is_not_undone()]
             for message in accepted:
-                self._sending(broker, message)
+                self._on_sending(broker, message)
             committed = False
             try:
                 await finish(outcome)
                 committed = isinstance(outcome, Ack)
             finally:
                 for message in accepted:
-                    self._answered(broker, message, committed)
+                    self._record_result(broker, message, committed)
 
-        vars(unit).update(publish=partial(watched, unit.publish), finish=finish_watched)
+        vars(unit).update(publish=partial(publish_recorded, unit.publish), finish=finish_recorded)
         if type(unit).emit is not UnitOfWork.emit:
-            vars(unit)["emit"] = partial(watched, unit.emit)
+            vars(unit)["emit"] = partial(publish_recorded, unit.emit)
 
-    def _answered(self, broker: str, message: Outgoing, accepted: bool) -> None:
-        if not accepted:
-            self._refused(broker, message)
-        elif (broker, message.name) not in self._asides or message.headers.raw(ORIGIN_GROUP) is None:
-            self.note(broker, message)
+    def _record_result(self, broker: str, message: Outgoing, was_accepted: bool) -> None:
+        """Report a refused message, or record an accepted one unless it is a dead letter of the runtime."""
+        if not was_accepted:
+            self._on_refused(broker, message)
+        elif (broker, message.name) not in self._dead_letter_targets or message.headers.raw(ORIGIN_GROUP) is None:
+            self.record(broker, message)
 
-    def note(self, broker: str, message: Outgoing) -> None:
+    def record(self, broker: str, message: Outgoing) -> None:
         """Record an accepted message. One that waits in a store counts as published now, and not when it is relayed."""
-        if waits(message):
+        if is_waiting_row(message):
             broker, message = as_published(broker, message)
-            self._stored.add((broker, message.name, message.message_id))
-        elif (identity := (broker, message.name, message.message_id)) in self._stored:
-            self._stored.remove(identity)
+            self._awaiting_relay.add((broker, message.name, message.message_id))
+        elif (identity := (broker, message.name, message.message_id)) in self._awaiting_relay:
+            self._awaiting_relay.remove(identity)
             return
         self.messages.append((broker, message))
 
 
-def as_published(broker: str, message: Outgoing) -> Sent:
+def as_published(broker: str, message: Outgoing) -> SentMessage:
     """Return a message that waits in a store as its publisher knows it, with the broker that it is meant for."""
-    if not waits(message):
+    if not is_waiting_row(message):
         return broker, message
-    original = restored(message)
+    original = restore_message(message)
     original.delay = message.delay
     return message.name.removeprefix(queue_of("")).partition(".to-")[0], original
 
 
 def deliveries_of(slot_message: object) -> Sequence[Delivery | Message]:
-    """Return the deliveries of a worker's `Slot.message`."""
+    """Return the deliveries of a worker's `WorkerState.message`."""
     if isinstance(slot_message, MessageBatch):
         return slot_message.messages
     return [slot_message] if isinstance(slot_message, Message) else []

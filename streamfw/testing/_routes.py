@@ -1,4 +1,8 @@
-"""Finds the subscriptions that a message reaches, by its name and the routes of source objects."""
+"""Finds the subscriptions that a message reaches, by its name and the routes of source objects.
+
+A route is a source object's condition on a message's key and headers, such as a binding of RabbitMQ. Tests evaluate it
+in process, to fill queues in memory and to know which subscribers a real broker will serve.
+"""
 
 from __future__ import annotations
 
@@ -11,40 +15,46 @@ from streamfw.errors import Unsupported
 from streamfw.message import Headers
 
 
-class Routes:
-    """See `streamfw.broker.Routed`."""
+class SubscriptionRoutes:
+    """The subscriptions of one broker, searchable by message. `streamfw.broker.Routed` defines the routes."""
 
     def __init__(self) -> None:
-        self._plain: dict[str, list[Subscription]] = defaultdict(list)
+        self._by_name: dict[str, list[Subscription]] = defaultdict(list)  # the subscriptions without routes
         self._routed: list[tuple[Subscription, Routed]] = []
-        # The subscriptions for each name that was used, with their conditions.
-        self._led: dict[str, list[tuple[Subscription, Route]]] = {}
+        # A cache: the subscriptions for each name that was used, with their conditions.
+        self._candidates: dict[str, list[tuple[Subscription, Route]]] = {}
 
     def add(self, subscription: Subscription) -> None:
         """Add a subscription."""
         source = subscription.source
-        self._led.clear()
+        self._candidates.clear()
         if isinstance(source, Routed):
             self._routed.append((subscription, source))
         else:
-            self._plain[subscription.name].append(subscription)
+            self._by_name[subscription.name].append(subscription)
 
-    def reached(self, name: str, key: str | None, headers: Headers) -> Sequence[Subscription]:
+    def subscriptions_for(self, name: str, key: str | None, headers: Headers) -> Sequence[Subscription]:
         """Return the subscriptions that a message to `name` reaches."""
-        led = self._led.get(name)
-        if led is None:
-            led = self._find(name)
-            self._led[name] = led
-        return [subscription for subscription, route in led if route(key, headers)]
+        candidates = self._candidates.get(name)
+        if candidates is None:
+            candidates = self._find_candidates(name)
+            self._candidates[name] = candidates
+        return [subscription for subscription, route in candidates if route(key, headers)]
 
-    def _find(self, name: str) -> list[tuple[Subscription, Route]]:
-        found: list[tuple[Subscription, Route]] = [(plain, _any) for plain in self._plain.get(name, ())]
+    def _find_candidates(self, name: str) -> list[tuple[Subscription, Route]]:
+        """Return the subscriptions that messages to `name` may reach, each with its condition.
+
+        If there is none, a routed subscription with this very name gets all these messages.
+        """
+        candidates: list[tuple[Subscription, Route]] = [(plain, _match_all) for plain in self._by_name.get(name, ())]
         for subscription, source in self._routed:
             with suppress(Unsupported):  # only the server knows
                 if name != subscription.listed_at and (route := source.route(name)) is not None:
-                    found.append((subscription, route))
-        return found or [(subscription, _any) for subscription, _ in self._routed if subscription.name == name]
+                    candidates.append((subscription, route))
+        return candidates or [
+            (subscription, _match_all) for subscription, _ in self._routed if subscription.name == name
+        ]
 
 
-def _any(key: str | None, headers: Headers) -> bool:
+def _match_all(key: str | None, headers: Headers) -> bool:
     return True

@@ -1,10 +1,16 @@
-"""Where messages go under Django's tests, and while a test app runs.
+"""Decides where messages go under Django's tests and while a test app runs, so that none reaches real data.
 
-- Inside a test app, all apps publish to its brokers: to the one in the same place, otherwise to that of the name.
-  A `TestApp` leaves alone a server that its own app does not name. Outside Django's tests, it takes only the
-  publishes of its namesakes.
-- Outside, a broker in one of Django's real databases is memory of the process, which nobody reads.
+`App` calls this module through `streamfw.app.sandbox`. The rules:
+- Inside a test app, all apps publish to its brokers: to the one for the same database or server, otherwise to the one
+  with the same name. A `TestApp` leaves alone a server that its own app does not name. Outside Django's tests, it takes
+  only the publishes of its namesakes.
+- Outside a test app, a broker in one of Django's real databases is replaced by memory of the process, which nothing
+  reads.
 - An app that the test runs itself has memory of its own in the place of such a broker.
+
+A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* of the app on those
+connections. A *namesake* is an app with the name of the app under test that has no handlers and does not run, such as
+that of a service's web process.
 """
 
 from __future__ import annotations
@@ -21,7 +27,7 @@ from typing import Any, Final, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 from streamfw.app import App
-from streamfw.app.sandbox import Seam
+from streamfw.app.sandbox import SandboxState
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
@@ -32,31 +38,32 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
-from streamfw.util.waiting import run_in, start_thread
+from streamfw.util.waiting import run_in_loop, start_thread
 
-from ._databases import Named, is_elsewhere, named_brokers
-from ._guests import Host, Place, in_loop
-from ._kept_records import KeptRecords
-from ._lent import NAMED, given_to
-from ._memory import StandIn
+from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
+from ._guests import CopyHost, HostedBroker, await_in_loop
+from ._kept_records import JobRecords
+from ._lent import ORIGINAL_BROKERS, broker_config_of
+from ._memory import FakeBroker
 
 logger = logging.getLogger("streamfw")
-_TO_MEMORY: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
-_LONGEST_BLOCK: Final = 10.0  # seconds
-_Find: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
+_MEMORY_ADVICE: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
+_LONGEST_BLOCK: Final = 10.0  # seconds for which a test may block its event loop while another thread publishes
+_FindPath: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
 
 
-def _is_replaced(app: App, named: Named) -> bool:
+def _is_replaced(app: App, named: ConfiguredBroker) -> bool:
+    """Return whether Django's tests run, and memory must replace this broker of `app`."""
     if not under_django_tests():
         return False
-    return named.real or (named.is_other_server and app._read()[0].in_tests == "memory")
+    return named.real or (named.is_other_server and app._read_settings()[0].in_tests == "memory")
 
 
-class _Instead(StandIn):
-    """Memory in the place of a broker that tests must not reach."""
+class _SandboxBroker(FakeBroker):
+    """A memory broker in the place of a broker that tests must not reach."""
 
-    def __init__(self, app: App, name: str, named: Named) -> None:
-        super().__init__(name, None, None, given_to(app, name).routes)
+    def __init__(self, app: App, name: str, named: ConfiguredBroker) -> None:
+        super().__init__(name, None, None, broker_config_of(app, name).routes)
         self._app = app
         self._named = named
 
@@ -64,122 +71,145 @@ class _Instead(StandIn):
         return f"memory:// (in the place of {self.name!r}, because Django's tests run)"
 
     def caller_transaction(self, connection: object) -> UnitOfWork:
-        """A `Publisher` with ``using=`` comes here although its app does not run."""
+        """Return a transaction in the place of the caller's, on the host's broker if this one is not connected.
+
+        A `Publisher` with ``using=`` calls this although its app does not run.
+        """
         if self._connection is not None and not self._connection.closed:
             return super().caller_transaction(connection)
         broker = sandbox().broker_for(self._app, self.name, self._named)
         return CallerTransactions.of(broker).caller_transaction(connection)
 
 
-class _Outside(Host):
-    """The memory of the process during one test."""
+class _ProcessHost(CopyHost):
+    """The host for publishes outside a test app: memory of the process during one test.
 
-    def __init__(self, before: _Outside | None) -> None:
-        super().__init__(_loop_in_thread() if before is None else before.loop)
+    `previous` is the host of the previous test. It is closed, and its event loop is reused.
+    """
+
+    def __init__(self, previous: _ProcessHost | None) -> None:
+        super().__init__(_start_loop_in_thread() if previous is None else previous.loop)
         vars(self.loop)["host"] = self  # otherwise the end of the process destroys its tasks, with a traceback
-        self._cleared = None if before is None else asyncio.run_coroutine_threadsafe(before.close(), self.loop)
-        self.test = _current_test()
-        self.records: KeptRecords = KeptRecords(None if before is None else before.records)
-        self._places: dict[str, Place] = {}
+        self._previous_closed = (
+            None if previous is None else asyncio.run_coroutine_threadsafe(previous.close(), self.loop)
+        )
+        self.test_identity = _current_test_identity()
+        self.records: JobRecords = JobRecords(None if previous is None else previous.records)
+        self._places: dict[str, HostedBroker] = {}  # by `_broker_key`
 
-    async def dismiss(self, app: App) -> None:
-        await self._earlier_ended()
-        await super().dismiss(app)
+    async def stop_copy(self, app: App) -> None:
+        await self._wait_for_previous()
+        await super().stop_copy(app)
 
     async def copy_of(self, app: App) -> App:
-        await self._earlier_ended()
+        await self._wait_for_previous()
         return await super().copy_of(app)
 
-    async def _earlier_ended(self) -> None:
-        """The copies of the test before use the same components."""
-        if self._cleared is not None:
-            await asyncio.shield(asyncio.wrap_future(self._cleared))
+    async def _wait_for_previous(self) -> None:
+        """Wait until the app copies of the previous test have stopped, because they use the same components."""
+        if self._previous_closed is not None:
+            await asyncio.shield(asyncio.wrap_future(self._previous_closed))
 
-    def place_for(self, app: App, name: str, named: Named) -> Place | None:
-        if not _is_replaced(app, named):
+    def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
+        if not _is_replaced(app, configured):
             return None
-        key = _key_of(name, named)
+        key = _broker_key(name, configured)
         if key not in self._places:
-            broker = _Instead(app, name, named)
+            broker = _SandboxBroker(app, name, configured)
             broker.store.jobs = self.records.table(key)
-            self._places[key] = Place(broker, broker.new_connection())
-            broker.store.enter()
+            self._places[key] = HostedBroker(broker, broker.new_connection())
+            broker.store.add_connection()
         return self._places[key]
 
-    def names(self) -> set[str]:
+    def published_names(self) -> set[str]:
         """Return the names to which this test has published."""
         brokers = [place.broker for place in list(self._places.values())]
-        return {name for broker in brokers if isinstance(broker, StandIn) for name in list(broker.store.topics)}
+        return {name for broker in brokers if isinstance(broker, FakeBroker) for name in list(broker.store.topics)}
 
 
-def _key_of(name: str, named: Named) -> str:
+def _broker_key(name: str, named: ConfiguredBroker) -> str:
     return f"broker {name}" if named.alias is None else f"database {named.alias}"
 
 
-def _current_test() -> tuple[object, str]:
-    """Return what tells tests apart. Django gives each test a new ``mail.outbox``."""
+def _current_test_identity() -> tuple[object, str]:
+    """Return two values that tell tests apart: Django's ``mail.outbox``, which is new for each test, and pytest's test
+    id.
+    """
     outbox = getattr(sys.modules.get("django.core.mail"), "outbox", None)
     return outbox, os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
 
 
-class _Inside(Host):
-    """The brokers of a running test app. `in_tests` holds for the apps that lack this setting."""
+class _TestAppHost(CopyHost):
+    """The host that offers the brokers of a running test app.
+
+    `in_tests` is the default for apps that lack this setting.
+    """
 
     def __init__(self, app: App, in_tests: str) -> None:
         super().__init__(asyncio.get_running_loop(), app.settings.name)
         self._app = app
-        self._named = NAMED[app]
+        self._named = ORIGINAL_BROKERS[app]
         self._in_tests = in_tests
 
-    def takes(self, app: App) -> bool:
-        """Return whether it replaces a broker of `app`. Thread-safe."""
+    def takes_publishes_of(self, app: App) -> bool:
+        """Return whether this host replaces a broker of `app`. Thread-safe."""
         if self.running_copy(app) is not None:
             return True
-        return any(self._own_for(app, name, one) or _is_replaced(app, one) for name, one in named_brokers(app).items())
+        return any(
+            self._own_broker_for(app, name, named) or _is_replaced(app, named)
+            for name, named in configured_brokers(app).items()
+        )
 
-    def place_for(self, app: App, name: str, named: Named) -> Place | None:
-        if (own := self._own_for(app, name, named)) is not None:
-            return Place(self._app.broker(own), self._app.connection(own))
-        return Place(_Instead(app, name, named), None) if _is_replaced(app, named) else None
+    def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
+        if (own_name := self._own_broker_for(app, name, configured)) is not None:
+            return HostedBroker(self._app.broker(own_name), self._app.connection(own_name))
+        return HostedBroker(_SandboxBroker(app, name, configured), None) if _is_replaced(app, configured) else None
 
-    def _own_for(self, app: App, name: str, named: Named) -> str | None:
-        """Return the name of its broker that stands for a broker of `app`, or None."""
-        alike = [each for each, one in self._named.items() if named.location and one.location == named.location]
-        if alike:
-            return name if name in alike else alike[0]
+    def _own_broker_for(self, app: App, name: str, named: ConfiguredBroker) -> str | None:
+        """Return the name of the test app's broker that stands for a broker of `app`, or None."""
+        same_location = [
+            own_name
+            for own_name, own_broker in self._named.items()
+            if named.location and own_broker.location == named.location
+        ]
+        if same_location:
+            return name if name in same_location else same_location[0]
         broker = self._app.build().brokers.get(name)
         if broker is None:
             return None
         if not named.is_other_server:
             return name
-        is_kept = (app._read()[0].in_tests or self._in_tests) == "live"
-        return name if isinstance(broker, MemoryBroker) and not is_kept else None
+        stays_live = (app._read_settings()[0].in_tests or self._in_tests) == "live"
+        return name if isinstance(broker, MemoryBroker) and not stays_live else None
 
 
-class _ForNamesakes(_Inside):
-    """The brokers of a `TestApp` outside Django's tests, for the apps that only publish in the name of its app."""
+class _NamesakeHost(_TestAppHost):
+    """The host of a `TestApp` outside Django's tests.
+
+    It serves only the apps that just publish in the name of its app.
+    """
 
     def __init__(self, app: App) -> None:
         super().__init__(app, "memory")
 
-    def takes(self, app: App) -> bool:
-        if app._handlers or app._current is not None or app._on_connect is not None:
+    def takes_publishes_of(self, app: App) -> bool:
+        if app._handlers or app._current_run is not None or app._on_connect is not None:
             return False
-        settings, _ = app._read()
+        settings, _ = app._read_settings()
         is_namesake = settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
-        return is_namesake and settings.in_tests != "live" and super().takes(app)
+        return is_namesake and settings.in_tests != "live" and super().takes_publishes_of(app)
 
     def has_bound(self, publisher: Publisher[object]) -> bool:
         """Return whether the app under test uses this publisher too, so that it publishes here already."""
         return publisher._publish_path in self._app.build().publish_paths.values()
 
-    def require_free_loop(self) -> None:
+    def require_unblocked_loop(self) -> None:
         """Raise `NotRunning` if the test blocks its event loop while another thread publishes. Both would hang."""
         if self.loop is asyncio._get_running_loop():
             return
-        has_answered = threading.Event()
-        self.loop.call_soon_threadsafe(has_answered.set)
-        if not has_answered.wait(_LONGEST_BLOCK):
+        has_responded = threading.Event()
+        self.loop.call_soon_threadsafe(has_responded.set)
+        if not has_responded.wait(_LONGEST_BLOCK):
             raise NotRunning(
                 f"a TestApp takes the messages of app {self._name!r}, but its event loop is blocked, as under "
                 "TestClient: use httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a "
@@ -187,19 +217,24 @@ class _ForNamesakes(_Inside):
             )
 
 
-class _Elsewhere:
-    """Stands for the `PublishPath` of an app in `loop`, which `find` returns there."""
+class _PublishPathProxy:
+    """A proxy for the `PublishPath` of an app that runs in `loop`, which may be that of another thread.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, find: _Find, joins: bool) -> None:
+    `find_path` returns the real path, and is awaited in `loop`. `joins_transaction`: the publish is a part of the
+    caller's transaction.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, find_path: _FindPath, joins_transaction: bool) -> None:
         self._loop = loop
-        self._find = find
-        self._joins = joins
+        self._find_path = find_path
+        self._joins_transaction = joins_transaction
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[object]]:
         async def call(*arguments: object, **options: object) -> object:
-            path = await in_loop(self._loop, self._find())
+            path = await await_in_loop(self._loop, self._find_path())
             work = getattr(path, method)(*arguments, **options)
-            return await (work if self._joins else in_loop(self._loop, work))  # a transaction stays with its caller
+            # A transaction stays with its caller.
+            return await (work if self._joins_transaction else await_in_loop(self._loop, work))
 
         return call
 
@@ -208,220 +243,255 @@ class _Sandbox:
     """Implements `streamfw.app.sandbox.Sandbox` for one process."""
 
     def __init__(self) -> None:
-        self.hosts: list[_Inside] = []
-        self.for_namesakes: list[_ForNamesakes] = []
-        self._outside: _Outside | None = None
-        self._examined: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
-        self._warned = False
-        self._lock = threading.Lock()
+        self.test_app_hosts: list[_TestAppHost] = []  # the last one is the innermost test app
+        self.namesake_hosts: list[_NamesakeHost] = []
+        self._process_host: _ProcessHost | None = None
+        # A weak set, for `_warn_of_server`.
+        self._checked_brokers: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
+        self._has_warned = False
+        self._lock = threading.Lock()  # guards the replacement of `_process_host`
 
-    def stand_ins(self, app: App) -> Mapping[str, Broker]:
+    def fake_brokers(self, app: App) -> Mapping[str, Broker]:
         if not under_django_tests():
             return {}
-        return {name: _Instead(app, name, one) for name, one in named_brokers(app).items() if _is_replaced(app, one)}
+        return {
+            name: _SandboxBroker(app, name, named)
+            for name, named in configured_brokers(app).items()
+            if _is_replaced(app, named)
+        }
 
-    def path_for(self, app: App, broker: str, name: str, joins: bool) -> PublishPath | None:
+    def path_for(self, app: App, broker: str, name: str, joins_transaction: bool) -> PublishPath | None:
         host = self._host_for(app, publishes_only=False)
         built = app._built
         loop: asyncio.AbstractEventLoop | None
         if host is not None:
             loop = host.loop
         else:
-            if joins:
-                self._guard_joins(app)
+            if joins_transaction:
+                self._guard_caller_transactions(app)
             else:
                 self._warn_of_server(app, broker)
             loop = None if built is None else built.offload.loop
-            if loop is None or joins or loop is asyncio._get_running_loop():
+            if loop is None or joins_transaction or loop is asyncio._get_running_loop():
                 return None
 
-        async def find() -> PublishPath:
+        async def find_path() -> PublishPath:
             return (app if host is None else await host.copy_of(app))._publish_path(broker, name)
 
-        return cast(PublishPath, _Elsewhere(loop, find, joins))
+        return cast(PublishPath, _PublishPathProxy(loop, find_path, joins_transaction))
 
     def copy_for(self, app: App, publishes_only: bool) -> App | None:
         host = self._host_for(app, publishes_only)
         if host is None:
-            self._guard_joins(app)
+            self._guard_caller_transactions(app)
             return None
-        return host.running_copy(app) or run_in(host.loop, host.copy_of(app))
+        return host.running_copy(app) or run_in_loop(host.loop, host.copy_of(app))
 
-    def broker_for(self, app: App, name: str, named: Named) -> Broker:
-        """Return the connected broker that takes the messages for one of `stand_ins` now."""
+    def broker_for(self, app: App, name: str, named: ConfiguredBroker) -> Broker:
+        """Return the connected broker that takes the messages for one of `fake_brokers` now."""
 
-        async def ask(host: Host) -> Place | None:
-            return host.place_for(app, name, named)
+        async def place_in_loop(host: CopyHost) -> HostedBroker | None:
+            return host.replacement_for(app, name, named)
 
-        for host in (*self.hosts[-1:], self._outside_now()):
+        for host in (*self.test_app_hosts[-1:], self._current_process_host()):
             if host.loop is asyncio._get_running_loop():
-                place = host.place_for(app, name, named)
+                place = host.replacement_for(app, name, named)
             else:
-                place = run_in(host.loop, ask(host))
+                place = run_in_loop(host.loop, place_in_loop(host))
             if place is not None and place.connection is not None:
                 return place.broker
         raise AssertionError("outside, each replaced broker has a place")
 
-    def names_outside(self) -> set[str]:
+    def names_published_outside(self) -> set[str]:
         """Return the names to which the running test has published in memory, outside of a test app."""
-        return set() if self._outside is None else self._outside_now().names()
+        return set() if self._process_host is None else self._current_process_host().published_names()
 
     async def before_run(self, app: App) -> None:
-        for host in filter(None, (self._outside, *self.hosts)):
-            await in_loop(host.loop, host.dismiss(app))
-        for host in self.for_namesakes:
+        for host in filter(None, (self._process_host, *self.test_app_hosts)):
+            await await_in_loop(host.loop, host.stop_copy(app))
+        for host in self.namesake_hosts:
             if host.running_copy(app) is not None:  # otherwise the test may block that loop
-                host.require_free_loop()
-                await in_loop(host.loop, host.dismiss(app))
+                host.require_unblocked_loop()
+                await await_in_loop(host.loop, host.stop_copy(app))
 
-    async def leave_outside(self) -> None:
-        """End the copies outside, so that no component has an older run than those in a test app."""
-        if self._outside is not None:
-            await in_loop(self._outside.loop, self._outside.close())
+    async def stop_outside_copies(self) -> None:
+        """Stop the app copies that run outside a test app, so that no component has an older run than those in a test
+        app.
+        """
+        if self._process_host is not None:
+            await await_in_loop(self._process_host.loop, self._process_host.close())
 
     @contextmanager
     def sharing_records(self, app: App) -> Generator[None, None, None]:
         """Let a test read the same jobs inside the test app of `app` and outside."""
         with ExitStack() as stack:
-            for name, named in NAMED[app].items():
-                if _is_replaced(app, named) and isinstance(broker := app.broker(name), StandIn):
-                    stack.enter_context(self._outside_now().records.shared(_key_of(name, named), broker.store.jobs))
+            for name, named in ORIGINAL_BROKERS[app].items():
+                if _is_replaced(app, named) and isinstance(broker := app.broker(name), FakeBroker):
+                    stack.enter_context(
+                        self._current_process_host().records.shared_with(_broker_key(name, named), broker.store.jobs)
+                    )
             yield
 
-    def _host_for(self, app: App, publishes_only: bool) -> Host | None:
+    def _host_for(self, app: App, publishes_only: bool) -> CopyHost | None:
+        """Return the host that takes the publishes of `app`, or None if the app publishes by itself.
+
+        `publishes_only`: the caller would not start the subscribers of `app`.
+        """
         if app._on_connect is not None:  # it is in a test app, or a copy
             return None
-        app._refresh()
-        inside = next((host for host in self.hosts[-1:] if host.takes(app)), None)
-        if app._current is not None and app._under_tests == under_django_tests():
-            has_handlers = any(not one.internal for one in app.build().declared())
-            return None if has_handlers else inside
-        if inside is not None:
-            return inside
+        app._invalidate_if_tests_changed()
+        test_app_host = next((host for host in self.test_app_hosts[-1:] if host.takes_publishes_of(app)), None)
+        if app._current_run is not None and app._under_django_tests == under_django_tests():
+            has_handlers = any(not subscriber.internal for subscriber in app.build().declared())
+            return None if has_handlers else test_app_host
+        if test_app_host is not None:
+            return test_app_host
         if not under_django_tests():
-            return self._test_app_of_namesake(app)
-        is_guest = self._outside is not None and self._outside.running_copy(app) is not None
-        return self._outside_now() if publishes_only or is_guest or self.stand_ins(app) else None
+            return self._namesake_host_for(app)
+        is_guest = self._process_host is not None and self._process_host.running_copy(app) is not None
+        return self._current_process_host() if publishes_only or is_guest or self.fake_brokers(app) else None
 
-    def _test_app_of_namesake(self, app: App) -> Host | None:
-        for host in reversed(self.for_namesakes):
-            if host.takes(app):
-                host.require_free_loop()
+    def _namesake_host_for(self, app: App) -> CopyHost | None:
+        for host in reversed(self.namesake_hosts):
+            if host.takes_publishes_of(app):
+                host.require_unblocked_loop()
                 return host
         return None
 
     def path_of_publisher(self, publisher: Publisher[object]) -> PublishPath | None:
         """Return the path into a `TestApp`, if `publisher` belongs to one of its namesakes and to no running app."""
-        if self.hosts or any(host.has_bound(publisher) for host in self.for_namesakes):
+        if self.test_app_hosts or any(host.has_bound(publisher) for host in self.namesake_hosts):
             return None
-        owners = [app for app in list(Seam.with_publishers) if isinstance(app, App) and publisher in app._publishers]
-        if any(app._current is not None for app in owners):
+        owners = [
+            app
+            for app in list(SandboxState.apps_with_publishers)
+            if isinstance(app, App) and publisher in app._publishers
+        ]
+        if any(app._current_run is not None for app in owners):
             return None
         for app in owners:
-            if self._test_app_of_namesake(app) is not None:
-                return self.path_for(app, publisher.broker, publisher.name, joins=False)
+            if self._namesake_host_for(app) is not None:
+                return self.path_for(app, publisher.broker, publisher.name, joins_transaction=False)
         return None
 
-    def _outside_now(self) -> _Outside:
-        """Return new memory for each test, so that no unique message of an earlier one is in the way."""
-        before = self._outside
-        outbox, test = _current_test()
-        if before is not None and before.test[0] is outbox and before.test[1] == test:
-            return before
-        with self._lock:
-            if self._outside is before:
-                self._outside = _Outside(before)
-        assert self._outside is not None
-        return self._outside
+    def _current_process_host(self) -> _ProcessHost:
+        """Return the running test's host for publishes outside a test app.
 
-    def _guard_joins(self, app: App) -> None:
-        """Let `_join` answer ``using=`` for the databases of `app`."""
-        if app in NAMED or not under_django_tests():
+        Each test gets new memory, so that no unique message of an earlier one is in the way.
+        """
+        previous = self._process_host
+        outbox, test = _current_test_identity()
+        if previous is not None and previous.test_identity[0] is outbox and previous.test_identity[1] == test:
+            return previous
+        with self._lock:
+            if self._process_host is previous:
+                self._process_host = _ProcessHost(previous)
+        assert self._process_host is not None
+        return self._process_host
+
+    def _guard_caller_transactions(self, app: App) -> None:
+        """Patch the SQL brokers of `app` under Django's tests, so that `_choose_caller_transaction` handles each
+        publish with ``using=``.
+        """
+        if app in ORIGINAL_BROKERS or not under_django_tests():
             return
         for name, broker in app.build().brokers.items():
             if broker.offers(SqlStore) and "caller_transaction" not in vars(broker):
-                own = CallerTransactions.of(broker).caller_transaction
-                vars(broker)["caller_transaction"] = partial(self._join, app, name, broker.address(), own)
+                original = CallerTransactions.of(broker).caller_transaction
+                vars(broker)["caller_transaction"] = partial(
+                    self._choose_caller_transaction, app, name, broker.address(), original
+                )
 
-    def _join(self, app: App, name: str, address: str, own: Callable[[object], UnitOfWork], caller: Any) -> UnitOfWork:
-        """Return memory if `caller` is Django's, and not in the database at `address`. Then the settings of the tests
-        have replaced ``DATABASES``, and the broker is in the real one."""
-        if not hasattr(caller, "vendor") or not under_django_tests() or app._read()[0].in_tests == "live":
-            return own(caller)
+    def _choose_caller_transaction(
+        self, app: App, name: str, address: str, original: Callable[[object], UnitOfWork], caller: Any
+    ) -> UnitOfWork:
+        """Return a transaction in memory if `caller` is a Django connection that is not to the database at `address`.
+
+        In that case the settings of the tests have replaced ``DATABASES``, and the broker is in the real database.
+        Otherwise return the broker's own transaction, from `original`. Raises `BrokerRefused` instead of using memory
+        if the app has jobs.
+        """
+        if not hasattr(caller, "vendor") or not under_django_tests() or app._read_settings()[0].in_tests == "live":
+            return original(caller)
         if not is_elsewhere(address, caller.settings_dict):
-            return own(caller)
+            return original(caller)
         problem = f"broker {name!r} ({address}) is not in Django's test database"
-        if any(isinstance(one, Jobs) for one in app._components):  # they would keep their records there
-            raise BrokerRefused(f"using=: {problem}: {_TO_MEMORY}, or name the broker django://")
-        self._warn(app, f"{problem}, so a publish with using= goes to memory. Other publishes of tests reach it")
-        broker = self.broker_for(app, name, Named(address, {}, alias=caller.alias, real=True))
+        if any(isinstance(component, Jobs) for component in app._components):  # they would keep their records there
+            raise BrokerRefused(f"using=: {problem}: {_MEMORY_ADVICE}, or name the broker django://")
+        self._warn_once(app, f"{problem}, so a publish with using= goes to memory. Other publishes of tests reach it")
+        broker = self.broker_for(app, name, ConfiguredBroker(address, {}, alias=caller.alias, real=True))
         return CallerTransactions.of(broker).caller_transaction(caller)
 
     def _warn_of_server(self, app: App, name: str) -> None:
+        """Warn once if a Django test publishes to a real server that no test app replaces."""
         broker = None if app._built is None else app._built.brokers.get(name)
-        if self._warned or broker is None or broker in self._examined or not under_django_tests():
+        if self._has_warned or broker is None or broker in self._checked_brokers or not under_django_tests():
             return
-        if app in NAMED or name in app._borrowed:
+        if app in ORIGINAL_BROKERS or name in app._borrowed_connections:
             return
-        self._examined[broker] = None
-        if named_brokers(app)[name].is_other_server:
-            self._warn(app, f"a test publishes to broker {name!r} ({broker.describe()}), which no test app replaces")
+        self._checked_brokers[broker] = None
+        if configured_brokers(app)[name].is_other_server:
+            self._warn_once(
+                app, f"a test publishes to broker {name!r} ({broker.describe()}), which no test app replaces"
+            )
 
-    def _warn(self, app: App, what: str) -> None:
-        if app.settings.in_tests is None and not self._warned:
-            self._warned = True
-            logger.warning('%s: %s; "in_tests": "live" keeps this server and ends this warning', what, _TO_MEMORY)
+    def _warn_once(self, app: App, problem: str) -> None:
+        if app.settings.in_tests is None and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                '%s: %s; "in_tests": "live" keeps this server and ends this warning', problem, _MEMORY_ADVICE
+            )
 
 
-def _loop_in_thread() -> asyncio.AbstractEventLoop:
+def _start_loop_in_thread() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     start_thread(loop.run_forever)
     return loop
 
 
 @cache
-def _sandbox_of(process: int) -> _Sandbox:
+def _sandbox_of(pid: int) -> _Sandbox:
     return _Sandbox()
 
 
 def sandbox() -> _Sandbox:
-    """Return the sandbox of this process. A forked one lacks the threads of its parent's."""
+    """Return the sandbox of this process. A forked process gets a new one, because it lacks its parent's threads."""
     return _sandbox_of(os.getpid())
 
 
 @asynccontextmanager
-async def hosting(app: App, always: bool) -> AsyncGenerator[None, None]:
+async def host_other_apps(app: App, always: bool) -> AsyncGenerator[None, None]:
     """Let all apps publish to the brokers of `app`, which runs in a test app: under Django's tests, or `always`.
     Otherwise only its namesakes do."""
     if not always and not under_django_tests():
         async with _hosting_namesakes(app):
             yield
         return
-    host = _Inside(app, "memory" if always else "live")
-    hosts = sandbox().hosts
-    await sandbox().leave_outside()
+    host = _TestAppHost(app, "memory" if always else "live")
+    hosts = sandbox().test_app_hosts
+    await sandbox().stop_outside_copies()
     hosts.append(host)
-    Seam.hosts += 1
+    SandboxState.host_count += 1
     try:
         with sandbox().sharing_records(app):
             yield
     finally:
-        Seam.hosts -= 1
+        SandboxState.host_count -= 1
         hosts.remove(host)
         await host.close()
 
 
 @asynccontextmanager
 async def _hosting_namesakes(app: App) -> AsyncGenerator[None, None]:
-    host = _ForNamesakes(app)
-    hosts = sandbox().for_namesakes
+    host = _NamesakeHost(app)
+    hosts = sandbox().namesake_hosts
     hosts.append(host)
-    Seam.hosts += 1
+    SandboxState.host_count += 1
     Publisher._path_in_tests = sandbox().path_of_publisher
     try:
         yield
     finally:
-        Seam.hosts -= 1
+        SandboxState.host_count -= 1
         hosts.remove(host)
         if not hosts:
             Publisher._path_in_tests = None

@@ -1,4 +1,7 @@
-"""Follows and takes savepoints on the session or connection that a test gives to a transactional handler."""
+"""Follows and takes savepoints on the session or connection that a test gives to a transactional handler.
+
+The memory broker of `TestApp(transaction=..)` needs them to know which publishes a rollback to a savepoint has undone.
+"""
 
 from __future__ import annotations
 
@@ -16,46 +19,57 @@ from streamfw.contracts.store.watch import StatementWatch
 async def follow_savepoints(
     connection: Any, watch: StatementWatch, stack: AsyncExitStack
 ) -> Callable[[str], Awaitable[Undo]] | None:
-    """Report savepoints to `watch` until `stack` is closed. Return the function that takes one, or None for a fake."""
+    """Report savepoints to `watch` until `stack` is closed.
+
+    Return the function that takes a savepoint, or None if `connection` is of no known library, such as a fake.
+    """
     libraries = {base.__module__.partition(".")[0] for base in type(connection).__mro__}  # a mock may pass `isinstance`
     if "sqlalchemy" in libraries:
-        from streamfw.orm.sqlalchemy_savepoints import follow
+        from streamfw.orm.sqlalchemy_savepoints import follow_savepoints
 
-        return follow(connection, watch, stack.enter_context(ExitStack()))
+        return follow_savepoints(connection, watch, stack.enter_context(ExitStack()))
     if libraries & {"sqlite3", "aiosqlite"} and hasattr(connection, "set_trace_callback"):
-        await _call(connection.set_trace_callback, watch.note)
-        stack.push_async_callback(_call, connection.set_trace_callback, None)
-        return partial(_savepoint_in_sqlite, connection)
+        await _call_and_await(connection.set_trace_callback, watch.note)
+        stack.push_async_callback(_call_and_await, connection.set_trace_callback, None)
+        return partial(_take_sqlite_savepoint, connection)
     if "asyncpg" in libraries and getattr(connection, "is_in_transaction", bool)():
         _follow_asyncpg(without_proxy(connection), watch, stack)
-        return partial(_savepoint, connection)
+        return partial(_take_savepoint, connection)
     return None
 
 
 def _follow_asyncpg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> None:
-    """Its query loggers are called too late, and it has slots. So it gets a subclass for a while."""
-    plain = type(connection)
+    """Report each ``execute`` of an asyncpg connection to `watch`.
+
+    asyncpg calls its query loggers too late, and its connection has slots. So the connection gets a subclass until
+    `stack` is closed.
+    """
+    original_class = type(connection)
 
     async def execute(self: object, query: str, *values: object, **options: object) -> object:
-        status = await plain.execute(self, query, *values, **options)
+        status = await original_class.execute(self, query, *values, **options)
         watch.note(query)
         return status
 
-    connection.__class__ = type(plain.__name__, (plain,), {"__slots__": (), "execute": execute})
-    stack.callback(setattr, connection, "__class__", plain)
+    connection.__class__ = type(original_class.__name__, (original_class,), {"__slots__": (), "execute": execute})
+    stack.callback(setattr, connection, "__class__", original_class)
 
 
-async def _savepoint_in_sqlite(connection: Any, name: str) -> Undo:
+async def _take_sqlite_savepoint(connection: Any, name: str) -> Undo:
+    """Take a savepoint, and return the function that undoes all later work.
+
+    Without a transaction, that is a rollback.
+    """
     if not connection.in_transaction:
-        return partial(_call, connection.rollback)
-    return await _savepoint(connection, name)
+        return partial(_call_and_await, connection.rollback)
+    return await _take_savepoint(connection, name)
 
 
-async def _savepoint(connection: Any, name: str) -> Undo:
-    await _call(connection.execute, f"savepoint {name}")
-    return partial(_call, connection.execute, f"rollback to savepoint {name}")
+async def _take_savepoint(connection: Any, name: str) -> Undo:
+    await _call_and_await(connection.execute, f"savepoint {name}")
+    return partial(_call_and_await, connection.execute, f"rollback to savepoint {name}")
 
 
-async def _call(method: Callable[..., object], *arguments: object) -> None:
+async def _call_and_await(method: Callable[..., object], *arguments: object) -> None:
     if isawaitable(result := method(*arguments)):
         await result

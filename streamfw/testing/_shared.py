@@ -1,4 +1,8 @@
-"""A log and a journal in memory, so that `TestApp` runs the real shared reader."""
+"""A log and a journal in memory, so that `TestApp` runs the real shared reader.
+
+The shared reader lets several processes share one partition of a log. It reads the messages from a `ReadableLog`, and
+records its claims on them in a `Journal`.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +14,16 @@ from datetime import datetime
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.contracts.logs import ReadableLog, Removed, Scan, SharedDelivery, Survey, key_hash, packed
+from streamfw.contracts.logs import ReadableLog, Removed, Scan, SharedDelivery, Survey, key_hash, pack_int64s
 from streamfw.contracts.store.journals import Journal, Tail
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.memory.store import Queue, Store, Stored
+from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 
 
 class MemoryLog(ReadableLog):
-    """One partition without retention. Its `records` come from the queue of its group."""
+    """A log with one partition and without retention. Its `records` come from the queue of its group."""
 
-    def __init__(self, broker: str, store: Store, queue: Queue, records: list[Stored]) -> None:
+    def __init__(self, broker: str, store: MemoryStore, queue: MemoryQueue, records: list[StoredMessage]) -> None:
         self._store = store
         self._queue = queue
         self._records = records
@@ -29,46 +33,53 @@ class MemoryLog(ReadableLog):
 
     def watch(self, grown: Callable[[], None]) -> None:
         async def follow() -> None:
-            self._admit()
+            self._append_queued()
             grown()
             await self._queue.wait(self)
 
         self._tasks.repeat("following a log", follow)
 
-    def _admit(self) -> None:
-        while new := self._queue.take(10_000, 1 << 62):
-            self._records += new
-            self._store.free(len(new), sum(one.size for one in new))
+    def _append_queued(self) -> None:
+        """Move all messages from the queue to the end of the log, and free their capacity in the store."""
+        while taken := self._queue.take(10_000, 1 << 62):  # no limit on the bytes
+            self._records += taken
+            self._store.free(len(taken), sum(record.size for record in taken))
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
-        self._admit()
+        self._append_queued()
         first = positions.get(0, 0)
         end = len(self._records)
         return Survey([(0, end)], [await self.rescan(first, min(end, first + most))] if first < end else [])
 
     async def rescan(self, first: int, end: int) -> Scan:
-        keys = [None if one.key is None else ascii(one.key).encode() for one in self._records[first:end]]
-        return Scan(first, end, packed([key_hash(key, 0) for key in keys]))
+        keys = [None if record.key is None else ascii(record.key).encode() for record in self._records[first:end]]
+        return Scan(first, end, pack_int64s([key_hash(key, 0) for key in keys]))
 
     async def read(self, addresses: Sequence[int], claim: Claim, max_bytes: int) -> Sequence[SharedDelivery | None]:
-        found: list[SharedDelivery] = []
+        deliveries: list[SharedDelivery] = []
         for address in addresses:
-            one = self._records[address]
-            max_bytes -= len(one.body)
-            if max_bytes < 0 and found:
+            record = self._records[address]
+            max_bytes -= len(record.body)
+            if max_bytes < 0 and deliveries:
                 break
-            found.append(
+            deliveries.append(
                 SharedDelivery(
-                    name=one.name, body=one.body, message_id=one.message_id, key=one.key, timestamp=one.timestamp,
-                    raw_headers=one.headers, id=address, claim=claim,
+                    name=record.name,
+                    body=record.body,
+                    message_id=record.message_id,
+                    key=record.key,
+                    timestamp=record.timestamp,
+                    raw_headers=record.headers,
+                    id=address,
+                    claim=claim,
                 )
-            )  # fmt: skip
-        return found
+            )
+        return deliveries
 
     async def locate(self, to: Position) -> list[int]:
-        self._admit()
+        self._append_queued()
         if isinstance(to, datetime):
-            return [bisect_left(self._records, to.timestamp(), key=lambda one: one.timestamp)]
+            return [bisect_left(self._records, to.timestamp(), key=lambda record: record.timestamp)]
         if isinstance(to, str):
             return [0 if to == "earliest" else len(self._records)]
         if to.keys() - {0}:
@@ -79,21 +90,24 @@ class MemoryLog(ReadableLog):
         await self._tasks.close()
 
 
-class JournalRows:
-    """The content of a journal. Its times are those of the event loop."""
+class JournalContent:
+    """The content of a journal, which all its readers share.
+
+    Its timestamps are the event loop's time in microseconds.
+    """
 
     def __init__(self) -> None:
-        self.rows: dict[int, tuple[int, bytes]] = {0: (0, b"")}
-        self.snapshots = [(0, 0, b"")]
-        self.watchers: dict[object, Callable[[], None]] = {}
+        self.rows: dict[int, tuple[int, bytes]] = {0: (0, b"")}  # the timestamp and the data, by row number
+        self.snapshots = [(0, 0, b"")]  # (row number, timestamp, data), the newest first. At most two.
+        self.watchers: dict[object, Callable[[], None]] = {}  # the callback of each open journal
 
 
 class MemoryJournal(Journal):
-    """See `Journal`."""
+    """One reader's handle on a `JournalContent`."""
 
-    poll = math.inf
+    poll = math.inf  # never poll, because `notify` reaches every reader
 
-    def __init__(self, content: JournalRows) -> None:
+    def __init__(self, content: JournalContent) -> None:
         self._content = content
 
     def watch(self, changed: Callable[[], None]) -> None:
@@ -116,7 +130,7 @@ class MemoryJournal(Journal):
         if row is not None:
             rows[next(reversed(rows)) + 1] = (now, row)
         unseen = [rows[number] for number in range(seen + 1, next(reversed(rows)) + 1)]
-        return Tail([at for at, _ in unseen], [data for _, data in unseen], now)
+        return Tail([timestamp for timestamp, _ in unseen], [data for _, data in unseen], now)
 
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
         content = self._content

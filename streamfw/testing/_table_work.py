@@ -1,4 +1,7 @@
-"""Finds the rows that wait in a service's real tables. Their ids need not be those of published messages."""
+"""Finds the rows that wait in a service's own tables, for `TestApp.settle` with ``live=True``.
+
+The tables must be queried, because the ids of their rows need not be those of published messages.
+"""
 
 from __future__ import annotations
 
@@ -9,31 +12,37 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration
 from streamfw.message import Message
 
-from ._records import Watched
+from ._records import SubscriberRecorder
 
 
-async def rows_left(app: App, watched: Sequence[Watched], later: Collection[tuple[Watched, str]]) -> list[str]:
-    """Describe the rows that subscribers could handle now. `later`: the ids of retries whose time has not
-    come."""
-    left = []
-    for one in watched:
-        subscription = one.built.subscription
-        if not isinstance(subscription.source, QueueTable) or one.built.paused:
+async def describe_pending_rows(
+    app: App, recorders: Sequence[SubscriberRecorder], not_due: Collection[tuple[SubscriberRecorder, str]]
+) -> list[str]:
+    """Describe the rows that subscribers could handle now, in one line per subscriber.
+
+    `not_due` has the subscribers and message ids of the retries that are not due yet.
+    """
+    lines = []
+    for recorder in recorders:
+        subscription = recorder.built.subscription
+        if not isinstance(subscription.source, QueueTable) or recorder.built.paused:
             continue
-        tables = Administration.of(app.connection(one.built.broker))
+        tables = Administration.of(app.connection(recorder.built.broker))
         for status in await tables.queues([subscription]):
             if (status.name, status.group) != (subscription.name, subscription.group):
                 continue
             waiting = status.waiting or 0
-            if waiting and (paused := _paused(one, later)):  # the table may not know of their pauses
-                ids = {message.message_id for message in paused}
-                keys = {message.key for message in paused if subscription.ordered_by} - {None}
+            if waiting and (delayed := _delayed_messages(recorder, not_due)):  # the table may not know of their delays
+                ids = {message.message_id for message in delayed}
+                keys = {message.key for message in delayed if subscription.ordered_by} - {None}
                 rows = await tables.peek(subscription, waiting)
                 waiting = sum(row.message_id not in ids and row.key not in keys for row in rows)
-            if count := waiting + max(0, (status.in_work or 0) - one.pump.lanes.held):
-                left.append(f"{one.where} has {count} rows left in table {subscription.source.table!r}")
-    return left
+            if count := waiting + max(0, (status.in_work or 0) - recorder.pump.lanes.held):
+                lines.append(f"{recorder.where} has {count} rows left in table {subscription.source.table!r}")
+    return lines
 
 
-def _paused(one: Watched, later: Collection[tuple[Watched, str]]) -> list[Message]:
-    return [entry.message for entry in one.entries if (one, entry.message.message_id) in later]
+def _delayed_messages(
+    recorder: SubscriberRecorder, not_due: Collection[tuple[SubscriberRecorder, str]]
+) -> list[Message]:
+    return [entry.message for entry in recorder.entries if (recorder, entry.message.message_id) in not_due]

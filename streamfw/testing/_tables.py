@@ -1,4 +1,4 @@
-"""A service's own tables in memory, where their rows are messages."""
+"""Simulates a service's own tables for the memory broker of a test, where their rows are messages."""
 
 from __future__ import annotations
 
@@ -9,31 +9,38 @@ from uuid import UUID
 
 import msgspec
 
-from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec.frozen_time import encode_date
-from streamfw.codec.row_types import ANY
+from streamfw.codec.row_types import ANY_TYPE
 from streamfw.message import Outgoing
 
 _encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_date).encode
 
 
 class MemoryRows:
-    """Makes messages look as they would after a way through their table. `decoders`: by the name of a subscriber."""
+    """Makes messages look as if they had been inserted into their table and read back.
+
+    `decoders` has each subscriber's row decoder, by the subscriber's name. It shows which columns the handler takes.
+    """
 
     def __init__(self, routes: TableRoutes) -> None:
         self.routes = routes
         self._ids = itertools.count(1)
-        self.decoders: dict[str, RowBodies] = {}
+        self.decoders: dict[str, RowBodyDecoder] = {}
 
-    def arrived(self, message: Outgoing) -> Outgoing:
-        """Return a message with the name of its table's subscriber, and with values for the id and the roles."""
+    def as_read_from_table(self, message: Outgoing) -> Outgoing:
+        """Return `message` as its table's subscriber gets it: with that subscriber's name, and with the table's
+        columns.
+
+        A message that is not routed to a table is returned unchanged.
+        """
         if (table := self.routes.table_of(message.name)) is None:
             return message
-        names = [one.name for one in self.routes.readers() if one.table.table == table.table]
-        name = message.name if table.queue or message.name in names else names[0]
+        reader_names = [reader.name for reader in self.routes.readers() if reader.table.table == table.table]
+        name = message.name if table.queue or message.name in reader_names else reader_names[0]
         if table.payload is not None:
             return msgspec.structs.replace(message, name=name)
         row = self._stored_row(table, name, message)
@@ -43,21 +50,29 @@ class MemoryRows:
     def _stored_row(self, table: QueueTable, name: str, message: Outgoing) -> dict[str, object]:
         """Return the fields of a message, the columns for its options, and the defaults that a database would add."""
         row = fields_of(table, message)
-        number = next(self._ids)
+        row_number = next(self._ids)
         now = datetime.now(UTC)
         fields = self.decoders[name].fields if name in self.decoders else {}
-        identity = _id_as(fields.get(table.ids[-1], ANY), number)
+        row_id = _id_as(fields.get(table.ids[-1], ANY_TYPE), row_number)
         options = {table.queue: message.name, table.key: message.key, table.priority: message.priority or None}
         row |= {column: value for column, value in options.items() if column and value is not None}
-        usual = {table.attempts: 0, table.priority: 0, table.due: now, table.created: now, table.order: number}
-        defaults: dict[str | None, object] = {column: value for column, value in usual.items() if column in fields}
-        defaults |= {table.ids[-1]: identity, table.message_id: message.message_id, table.status: table.status_pending}
+        usual_defaults = {
+            table.attempts: 0,
+            table.priority: 0,
+            table.due: now,
+            table.created: now,
+            table.order: row_number,
+        }
+        defaults: dict[str | None, object] = {
+            column: value for column, value in usual_defaults.items() if column in fields
+        }
+        defaults |= {table.ids[-1]: row_id, table.message_id: message.message_id, table.status: table.status_pending}
         row |= {column: value for column, value in defaults.items() if column and row.get(column) is None}
         return row
 
 
-def _id_as(types: Set[object], number: int) -> UUID | str | int:
+def _id_as(types: Set[object], row_number: int) -> UUID | str | int:
     """Return the number of a row in one of the types that its handler accepts."""
     if UUID in types:
-        return UUID(int=number)
-    return str(number) if types == {str} else number
+        return UUID(int=row_number)
+    return str(row_number) if types == {str} else row_number

@@ -1,14 +1,13 @@
-"""Finds out whether an app has work left, and waits until it has none.
+"""Finds out whether an app has work left, and waits until it has none. `TestApp.settle` and `advance` use it.
 
-Theory of operation
-    A pump is at rest if all its messages wait for a retry, or behind one. An app is *settled* if its pumps are at rest,
-    nothing is being published, and no broker has a message for its subscribers. The memory broker can be asked. For
-    other brokers, `Expected` derives it from published messages and their outcomes.
+A pump is idle if all its messages wait for a retry, or behind one. An app is *settled* if its pumps are idle, nothing
+is being published, and no broker has a message for its subscribers. The memory broker can be queried for that. For
+other brokers, `ExpectedMessages` derives it from published messages and their outcomes.
 
-    `until_settled` waits for that in real time. `until_quiet` is for a standing clock. It waits until nothing more can
-    happen without time passing: the app is settled, or every running handler sleeps. A handler that waits for anything
-    else gets `GRACE` naps of real time, once. They are naps and not seconds, so that a suspended process does not use
-    them up.
+`until_settled` waits for that in real time. `until_quiet` is for a frozen clock. It waits until nothing more can happen
+without time passing: the app is settled, or every running handler sleeps. A handler that waits for anything else gets
+`GRACE_NAPS` naps (short sleeps in real time), once. The limit counts naps and not seconds, so that a suspended process
+does not use it up.
 """
 
 from __future__ import annotations
@@ -25,294 +24,346 @@ from streamfw.broker import Delivery
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.working.batch_workers import BatchWorkerPool
-from streamfw.engine.runtime.working.workers import Slot, WorkerPool
+from streamfw.engine.runtime.working.workers import WorkerPool, WorkerState
 from streamfw.errors import StreamError
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry
 
 from ._clock import VirtualClock, real_time
-from ._records import Outbox, Sent, Watched, deliveries_of
-from ._routes import Routes
+from ._records import PublishRecorder, SentMessage, SubscriberRecorder, deliveries_of
+from ._routes import SubscriptionRoutes
 
-CALM = 10  # turns of the loop without work, for tasks that handlers have started
-EAGER = 200  # turns before a short real pause
-NAP = 0.0005  # seconds
-GRACE = 200  # naps: a tenth of a second or more
-CALLS = 100  # calls in the thread of a blocking test that always fit into a timeout
-OURS = str(Path(__file__).parents[1])
-ASYNCIO = str(Path(asyncio.__file__).parent)
+IDLE_ITERATIONS = 10  # iterations of the event loop without work, for tasks that handlers have started
+ITERATIONS_BEFORE_NAP = 200  # iterations of the event loop before each further one includes a nap
+NAP_SECONDS = 0.0005
+GRACE_NAPS = 200  # a tenth of a second or more
+MIN_CALLS_PER_TIMEOUT = 100  # calls in the thread of a blocking test that always fit into a timeout
+STREAMFW_DIR = str(Path(__file__).parents[1])
+ASYNCIO_DIR = str(Path(asyncio.__file__).parent)
 
 
 class NotSettled(StreamError):
     """The app still had work after the timeout. The message lists it."""
 
 
-class Expected:
-    """The messages that subscribers should still get, for brokers that cannot be asked: each published message, from
-    its due time until it has ended. A service's own tables are asked, because their rows may have other ids."""
+class ExpectedMessages:
+    """The messages that subscribers should still get, for brokers that cannot be queried.
 
-    def __init__(self, watched: Sequence[Watched]) -> None:
-        self._watched = watched
-        self._numbers = dict[int, int]()
-        self._due: dict[tuple[int, str], list[float]] = defaultdict(list)
-        self._routes: dict[str, Routes] = defaultdict(Routes)
+    Each published message is expected from its due time until it has an outcome. A service's own tables are queried
+    instead, because their rows may have other ids.
+    """
 
-    def add(self, new: Watched, earlier: Sequence[Sent]) -> None:
+    def __init__(self, recorders: Sequence[SubscriberRecorder]) -> None:
+        self._recorders = recorders
+        self._indexes = dict[int, int]()  # each subscriber's index in `_recorders`, by the `id` of its subscription
+        # Monotonic times, one per expected copy, by the subscriber's index and the message id.
+        self._due_times: dict[tuple[int, str], list[float]] = defaultdict(list)
+        self._routes: dict[str, SubscriptionRoutes] = defaultdict(SubscriptionRoutes)  # by broker
+
+    def add(self, recorder: SubscriberRecorder, earlier: Sequence[SentMessage]) -> None:
         """Include a subscriber. It also gets the `earlier` messages that no former subscription has finished."""
-        built = new.built
-        number = self._watched.index(new)
-        self._numbers[id(built.subscription)] = number
+        built = recorder.built
+        index = self._recorders.index(recorder)
+        self._indexes[id(built.subscription)] = index
         self._routes[built.broker].add(built.subscription)
-        former = [one for one in self._watched if one.built.subscription.name == built.subscription.name]
-        had = {entry.message.message_id for one in former for entry in one.entries if entry.outcome is not None}
+        former = [other for other in self._recorders if other.built.subscription.name == built.subscription.name]
+        finished_ids = {
+            entry.message.message_id for other in former for entry in other.entries if entry.outcome is not None
+        }
         for broker, message in earlier:
-            if (broker, message.name) == (built.broker, built.subscription.name) and message.message_id not in had:
-                self._due[number, message.message_id].append(time.monotonic() + message.delay)
+            if (broker, message.name) == (
+                built.broker,
+                built.subscription.name,
+            ) and message.message_id not in finished_ids:
+                self._due_times[index, message.message_id].append(time.monotonic() + message.delay)
 
-    def sending(self, broker: str, message: Outgoing) -> None:
+    def record_sending(self, broker: str, message: Outgoing) -> None:
+        """Expect `message` at each subscriber that it reaches."""
         self._expect(broker, message.name, message, message.delay)
 
-    def refused(self, broker: str, message: Outgoing) -> None:
-        for number in self._subscribers(broker, message.name, message):
-            if dues := self._due[number, message.message_id]:
-                dues.pop()
+    def record_refusal(self, broker: str, message: Outgoing) -> None:
+        """Undo `record_sending` for a message that the broker has not accepted."""
+        for index in self._subscriber_indexes(broker, message.name, message):
+            if due_times := self._due_times[index, message.message_id]:
+                due_times.pop()
 
-    def committed(self, broker: str, message: Outgoing, at: float, had: Callable[[Watched], bool]) -> None:
-        """Expect a message that was published at `at`, of the subscribers that have not `had` it since."""
-        for number in self._subscribers(broker, message.name, message):
-            if not had(self._watched[number]):
-                self._due[number, message.message_id].append(at + message.delay)
+    def record_commit(
+        self, broker: str, message: Outgoing, published_at: float, has_received: Callable[[SubscriberRecorder], bool]
+    ) -> None:
+        """Expect a message that was published at `published_at`, at each subscriber that has not received it since."""
+        for index in self._subscriber_indexes(broker, message.name, message):
+            if not has_received(self._recorders[index]):
+                self._due_times[index, message.message_id].append(published_at + message.delay)
 
-    def _subscribers(self, broker: str, name: str, message: Message | Outgoing) -> list[int]:
-        reached = self._routes[broker].reached(name, message.key, message.headers)
-        return [self._numbers[id(one)] for one in reached if not isinstance(one.source, QueueTable)]
+    def _subscriber_indexes(self, broker: str, name: str, message: Message | Outgoing) -> list[int]:
+        """Return the indexes of the subscribers that a message to `name` reaches, except those of own tables."""
+        reached = self._routes[broker].subscriptions_for(name, message.key, message.headers)
+        return [
+            self._indexes[id(subscription)]
+            for subscription in reached
+            if not isinstance(subscription.source, QueueTable)
+        ]
 
     def _expect(self, broker: str, name: str, message: Message | Outgoing, delay: float) -> None:
-        for number in self._subscribers(broker, name, message):
-            self._due[number, message.message_id].append(time.monotonic() + delay)
+        for index in self._subscriber_indexes(broker, name, message):
+            self._due_times[index, message.message_id].append(time.monotonic() + delay)
 
-    def ended(self, one: Watched, message: Message, outcome: Outcome) -> None:
-        dues = self._due[self._watched.index(one), message.message_id]
-        if dues:
-            dues.remove(min(dues))
-        source = one.built.subscription.source
-        stays = isinstance(source, QueueTable) and (source.dead or source.on_dead)
-        is_letter = isinstance(outcome, DeadLetter) or one.built.subscription.letters_of is not None
+    def record_outcome(self, recorder: SubscriberRecorder, message: Message, outcome: Outcome) -> None:
+        """Stop expecting one copy of `message`. Expect its retry or its dead letter instead, if there will be one."""
+        due_times = self._due_times[self._recorders.index(recorder), message.message_id]
+        if due_times:
+            due_times.remove(min(due_times))
+        source = recorder.built.subscription.source
+        stays_in_table = isinstance(source, QueueTable) and (source.dead or source.on_dead)
+        is_dead_letter = isinstance(outcome, DeadLetter) or recorder.built.subscription.letters_of is not None
         if isinstance(outcome, Retry):
-            dues.append(time.monotonic() + (outcome.after or 0.0))
-        elif is_letter and one.built.capabilities.dead_letter and not stays:
-            self._expect(one.built.broker, one.built.subscription.dead_letter or "", message, 0.0)
+            due_times.append(time.monotonic() + (outcome.after or 0.0))
+        elif is_dead_letter and recorder.built.capabilities.dead_letter and not stays_in_table:
+            self._expect(recorder.built.broker, recorder.built.subscription.dead_letter or "", message, 0.0)
 
-    def later(self) -> set[tuple[Watched, str]]:
-        """Return the subscribers and ids of the messages whose time has not come."""
+    def not_due(self) -> set[tuple[SubscriberRecorder, str]]:
+        """Return the subscribers and ids of the messages that are not due yet."""
         now = time.monotonic()
-        return {(self._watched[n], one) for (n, one), dues in self._due.items() if any(due > now for due in dues)}
+        return {
+            (self._recorders[index], message_id)
+            for (index, message_id), due_times in self._due_times.items()
+            if any(due > now for due in due_times)
+        }
 
-    def missing(self) -> list[str]:
+    def describe_missing(self) -> list[str]:
         """Describe the due messages that no worker has."""
         now = time.monotonic()
         return [
-            f"{self._watched[number].where} has not had message {message_id}, which is due"
-            for (number, message_id), dues in self._due.items()
-            if any(due <= now for due in dues) and message_id not in self._in_hand(number)
-            if not self._watched[number].built.has_left
+            f"{self._recorders[index].where} has not had message {message_id}, which is due"
+            for (index, message_id), due_times in self._due_times.items()
+            if any(due <= now for due in due_times) and message_id not in self._ids_in_workers(index)
+            if not self._recorders[index].built.has_left
         ]
 
-    def _in_hand(self, number: int) -> set[str]:
-        slots: Iterable[Slot] = self._watched[number].pump.worker_pool.slots
-        return {delivery.message_id for slot in slots for delivery in deliveries_of(slot.message) or slot.holds}
+    def _ids_in_workers(self, index: int) -> set[str]:
+        slots: Iterable[WorkerState] = self._recorders[index].pump.worker_pool.workers
+        return {delivery.message_id for slot in slots for delivery in deliveries_of(slot.message) or slot.reserved}
 
 
-class Work:
-    """The work of one app. `ready` describes the messages that its brokers have for it. `check` raises if the app
-    failed. `next_rest`: see `ThreadOfTest`."""
+class WorkTracker:
+    """Tracks the remaining work of one app, and waits for it.
+
+    `describe_ready` describes the messages that the app's brokers have for it. `raise_if_failed` raises if the app has
+    failed.
+    """
 
     def __init__(
         self,
-        watched: Sequence[Watched],
-        outbox: Outbox,
-        ready: Callable[[], Iterable[str]],
-        check: Callable[[], None],
+        recorders: Sequence[SubscriberRecorder],
+        publishes: PublishRecorder,
+        describe_ready: Callable[[], Iterable[str]],
+        raise_if_failed: Callable[[], None],
         clock: VirtualClock | None,
     ) -> None:
-        self._watched = watched
-        self._outbox = outbox
-        self._ready = ready
-        self._check = check
+        self._recorders = recorders
+        self._publishes = publishes
+        self._describe_ready = describe_ready
+        self._raise_if_failed = raise_if_failed
         self._clock = clock
-        self._graced: object = None
-        self.next_rest: Callable[[], Awaitable[bool]] | None = None
-        self._excused = 0.0
+        # The state in which the grace naps were last used up. It gets none again.
+        self._snapshot_after_grace: object = None
+        # Set for a blocking test: waits for the current call in its thread, see `ThreadOfTest`.
+        self.wait_for_test_thread: Callable[[], Awaitable[bool]] | None = None
+        self._excluded_seconds = 0.0  # time in the test's thread that does not count for deadlines
 
     # -- waiting
 
     def now(self) -> float:
         """Return the seconds for deadlines: real time, without most of each long call in the test's thread."""
-        return real_time() - self._excused
+        return real_time() - self._excluded_seconds
 
-    async def thread_has_worked(self, timeout: float) -> bool:
+    async def wait_for_thread_call(self, timeout: float) -> bool:
         """Wait for one call in the test's thread, which may stop at a breakpoint. Return whether there was one."""
-        began = real_time()
-        if self.next_rest is None or not await self.next_rest():
+        started_at = real_time()
+        if self.wait_for_test_thread is None or not await self.wait_for_test_thread():
             return False
-        self._excused += max(0.0, real_time() - began - timeout / CALLS)
+        self._excluded_seconds += max(0.0, real_time() - started_at - timeout / MIN_CALLS_PER_TIMEOUT)
         return True
 
     async def until_settled(self, seconds: float) -> None:
-        """Wait in real time. Raises `NotSettled` after `seconds`."""
+        """Wait in real time until the app is settled. Raises `NotSettled` after `seconds`."""
         deadline = self.now() + seconds
-        calm = 0
-        turns = 0
-        while calm < CALM:
-            self._check()
-            if self.settled():
-                calm += 1
+        idle_iterations = 0
+        busy_iterations = 0
+        while idle_iterations < IDLE_ITERATIONS:
+            self._raise_if_failed()
+            if self.is_settled():
+                idle_iterations += 1
                 await asyncio.sleep(0)
                 continue
-            calm = 0
-            turns = turns + 1
+            idle_iterations = 0
+            busy_iterations = busy_iterations + 1
             if self.now() > deadline:
-                raise self.not_settled(f"not settled within {seconds:g} s")
-            if await self.thread_has_worked(seconds):
-                turns = 0
+                raise self.not_settled_error(f"not settled within {seconds:g} s")
+            if await self.wait_for_thread_call(seconds):
+                busy_iterations = 0
             self._hurry_batches()
-            await asyncio.sleep(0 if turns < EAGER else NAP)
+            await asyncio.sleep(0 if busy_iterations < ITERATIONS_BEFORE_NAP else NAP_SECONDS)
 
-    async def until_quiet(self, deadline: float, timeout: float, what: str) -> None:
-        """Wait on a standing clock. Raises `NotSettled` at `deadline` (of `now`)."""
-        seen: object = None
-        calm = 0
-        still = 0
-        while calm < CALM:
-            self._check()
-            if self.settled():
-                calm += 1
+    async def until_quiet(self, deadline: float, timeout: float, timeout_message: str) -> None:
+        """Wait on a frozen clock until nothing more can happen.
+
+        Raises `NotSettled` when `now` has passed `deadline`.
+        """
+        last_snapshot: object = None
+        idle_iterations = 0
+        unchanged_iterations = 0
+        while idle_iterations < IDLE_ITERATIONS:
+            self._raise_if_failed()
+            if self.is_settled():
+                idle_iterations += 1
             else:
-                calm = 0
-                still = still + 1
-                signature = self._signature()
-                if await self.thread_has_worked(timeout) or signature != seen:
-                    seen = signature
-                    still = 0
-                if still > CALM:
-                    if signature == self._graced or self._all_sleep():
+                idle_iterations = 0
+                unchanged_iterations = unchanged_iterations + 1
+                snapshot = self._snapshot()
+                if await self.wait_for_thread_call(timeout) or snapshot != last_snapshot:
+                    last_snapshot = snapshot
+                    unchanged_iterations = 0
+                if unchanged_iterations > IDLE_ITERATIONS:
+                    if snapshot == self._snapshot_after_grace or self._all_handlers_sleep():
                         return
-                    if still > CALM + GRACE:
-                        self._graced = signature
+                    if unchanged_iterations > IDLE_ITERATIONS + GRACE_NAPS:
+                        self._snapshot_after_grace = snapshot
                         return
                     _nap()  # timers stand still, so the loop cannot wait for one
                 if self.now() > deadline:
-                    raise self.not_settled(what)
+                    raise self.not_settled_error(timeout_message)
             await asyncio.sleep(0)
 
     def _hurry_batches(self) -> None:
         """Start incomplete batches if nothing else is left, because no more messages will come."""
-        pools = [one.pump.worker_pool for one in self._watched if isinstance(one.pump.worker_pool, BatchWorkerPool)]
-        if any(_lingering(pool) for pool in pools) and self._only(_lingering):
+        pools = [
+            recorder.pump.worker_pool
+            for recorder in self._recorders
+            if isinstance(recorder.pump.worker_pool, BatchWorkerPool)
+        ]
+        if any(_count_in_open_batches(pool) for pool in pools) and self._is_all_work(_count_in_open_batches):
             for pool in pools:
-                if _lingering(pool):
+                if _count_in_open_batches(pool):
                     pool.hurry()
 
-    # -- looking
+    # -- checking
 
-    def settled(self) -> bool:
-        """Return whether nothing is in work, ready, or being published."""
-        return not self._outbox.under_way and all(_at_hand(one.pump) == 0 for one in self._watched) and not self.ready()
+    def is_settled(self) -> bool:
+        """Return whether nothing is running, ready, or being published."""
+        return (
+            not self._publishes.in_flight
+            and all(_count_active(recorder.pump) == 0 for recorder in self._recorders)
+            and not self.describe_ready()
+        )
 
-    def ready(self) -> list[str]:
-        return list(self._ready())
+    def describe_ready(self) -> list[str]:
+        return list(self._describe_ready())
 
-    def _only(self, at_hand: Callable[[WorkerPool], int]) -> bool:
-        """Return whether `at_hand` of each worker pool, and the messages behind them, are all that is in work."""
-        if self._outbox.under_way or self.ready():
+    def _is_all_work(self, count_in_pool: Callable[[WorkerPool], int]) -> bool:
+        """Return whether the only work left is the messages that `count_in_pool` counts in each pool, and those behind
+        them.
+        """
+        if self._publishes.in_flight or self.describe_ready():
             return False
-        return all(_at_hand(pump) == at_hand(pump.worker_pool) + _behind(pump) for pump in self._pumps())
+        return all(
+            _count_active(pump) == count_in_pool(pump.worker_pool) + _count_parked(pump) for pump in self._pumps()
+        )
 
-    def _all_sleep(self) -> bool:
+    def _all_handlers_sleep(self) -> bool:
         """Return whether every running handler waits for a timer of the loop."""
         assert self._clock is not None
-        sleepers = self._clock.sleepers()
+        sleepers = self._clock.sleeping_future_ids()
 
-        def asleep(pool: WorkerPool) -> int:
-            sleeping = [s for s in pool.slots if s.message is not None and id(_waits_for(s)) in sleepers]
-            return _lingering(pool) + sum(len(deliveries_of(slot.message)) for slot in sleeping)
+        def count_sleeping(pool: WorkerPool) -> int:
+            sleeping = [
+                slot for slot in pool.workers if slot.message is not None and id(_awaited_future(slot)) in sleepers
+            ]
+            return _count_in_open_batches(pool) + sum(len(deliveries_of(slot.message)) for slot in sleeping)
 
-        return self._only(asleep)
+        return self._is_all_work(count_sleeping)
 
-    def _signature(self) -> object:
-        """A value that changes when something happens."""
-        busy = [(slot, _waits_for(slot)) for pump in self._pumps() for slot in pump.worker_pool.slots if slot.busy]
+    def _snapshot(self) -> object:
+        """Return a value that changes whenever the app makes progress."""
+        busy = [
+            (slot, _awaited_future(slot)) for pump in self._pumps() for slot in pump.worker_pool.workers if slot.is_busy
+        ]
         counts = [(pump.in_flight, pump.lanes.held, len(pump.worker_pool.ready)) for pump in self._pumps()]
-        entries = sum(len(one.entries) for one in self._watched)
-        return busy, counts, entries, self._outbox.under_way, len(self._outbox.messages), self.ready()
+        entries = sum(len(recorder.entries) for recorder in self._recorders)
+        return busy, counts, entries, self._publishes.in_flight, len(self._publishes.messages), self.describe_ready()
 
     def _pumps(self) -> Iterator[Pump]:
-        for one in self._watched:
-            yield one.pump
+        for recorder in self._recorders:
+            yield recorder.pump
 
-    # -- telling
+    # -- describing
 
-    def not_settled(self, what: str) -> NotSettled:
-        lines = list(self._describe()) or ["nothing that is known; a task of the test's own keeps it busy?"]
-        return NotSettled("".join([what, ":", *(f"\n  {line}" for line in lines)]))
+    def not_settled_error(self, heading: str) -> NotSettled:
+        """Return a `NotSettled` that lists the remaining work below `heading`."""
+        lines = list(self._describe_work()) or ["nothing that is known; a task of the test's own keeps it busy?"]
+        return NotSettled("".join([heading, ":", *(f"\n  {line}" for line in lines)]))
 
-    def _describe(self) -> Iterator[str]:
-        if self._outbox.under_way:
-            yield f"{self._outbox.under_way} publishes wait for their broker"
-        sleepers = self._clock.sleepers() if self._clock is not None else set[int]()
-        for one in self._watched:
-            pump: Pump = one.pump
-            at_work = 0
-            for slot in pump.worker_pool.slots:
-                deliveries = deliveries_of(slot.message) or slot.holds
-                at_work += len(deliveries)
+    def _describe_work(self) -> Iterator[str]:
+        if self._publishes.in_flight:
+            yield f"{self._publishes.in_flight} publishes wait for their broker"
+        sleepers = self._clock.sleeping_future_ids() if self._clock is not None else set[int]()
+        for recorder in self._recorders:
+            pump: Pump = recorder.pump
+            in_workers = 0
+            for slot in pump.worker_pool.workers:
+                deliveries = deliveries_of(slot.message) or slot.reserved
+                in_workers += len(deliveries)
                 if deliveries:
-                    yield self._describe_slot(one, slot, deliveries, sleepers)
-            rest = _at_hand(pump) - at_work
-            if rest > 0:
-                yield f"{one.where} has {rest} more messages at hand, to begin or to settle"
-        yield from self.ready()
+                    yield self._describe_worker(recorder, slot, deliveries, sleepers)
+            remaining = _count_active(pump) - in_workers
+            if remaining > 0:
+                yield f"{recorder.where} has {remaining} more messages at hand, to begin or to settle"
+        yield from self.describe_ready()
 
-    def _describe_slot(
-        self, one: Watched, slot: Slot, deliveries: Sequence[Message | Delivery], sleepers: set[int]
+    def _describe_worker(
+        self,
+        recorder: SubscriberRecorder,
+        slot: WorkerState,
+        deliveries: Sequence[Message | Delivery],
+        sleepers: set[int],
     ) -> str:
         ids = ", ".join(f"{delivery.message_id} (attempt {delivery.attempt})" for delivery in deliveries[:3])
-        more = f" and {len(deliveries) - 3} more" if len(deliveries) > 3 else ""
+        and_more = f" and {len(deliveries) - 3} more" if len(deliveries) > 3 else ""
         if slot.message is None:
-            return f"{one.where} waits for a fuller batch than message {ids}{more}"
-        asleep = id(_waits_for(slot)) in sleepers
-        advance = "await tb.advance" if self.next_rest is None else "tb.advance"
-        limiter = one.pump.plan.limiter
-        if slot.started == math.inf and limiter is not None and limiter.in_line:
+            return f"{recorder.where} waits for a fuller batch than message {ids}{and_more}"
+        is_asleep = id(_awaited_future(slot)) in sleepers
+        advance = "await tb.advance" if self.wait_for_test_thread is None else "tb.advance"
+        limiter = recorder.pump.plan.limiter
+        if slot.started_at == math.inf and limiter is not None and limiter.waiting_count:
             remedy = f"if a rate is used up, `{advance}(seconds)` lets time pass"
-            return f"{one.where} has not begun message {ids}{more}, which waits for its Limit ({remedy})"
-        hint = f" (asleep: `{advance}(seconds)` lets time pass)" if asleep else ""
-        return f"{one.where} runs with message {ids}{more}{_place(slot.task)}{hint}"
+            return f"{recorder.where} has not begun message {ids}{and_more}, which waits for its Limit ({remedy})"
+        hint = f" (asleep: `{advance}(seconds)` lets time pass)" if is_asleep else ""
+        return f"{recorder.where} runs with message {ids}{and_more}{_describe_location(slot.task)}{hint}"
 
 
 def _nap() -> None:
-    time.sleep(NAP)
+    time.sleep(NAP_SECONDS)
 
 
-def _at_hand(pump: Pump) -> int:
+def _count_active(pump: Pump) -> int:
     """Return the number of fetched messages that are neither settled nor waiting for a retry."""
-    return 0 if pump.state == "stopped" and pump.worker_pool.stopping else pump.in_flight - pump.lanes.held
+    return 0 if pump.state == "stopped" and pump.worker_pool.is_stopping else pump.in_flight - pump.lanes.held
 
 
-def _behind(pump: Pump) -> int:
+def _count_parked(pump: Pump) -> int:
     """Return the number of messages parked behind running ones."""
     lanes = pump.lanes
-    return sum(len(parked) for lane, parked in lanes.table.items() if parked and lane not in lanes.waiting)
+    return sum(len(parked) for lane, parked in lanes.active.items() if parked and lane not in lanes.delayed_lanes)
 
 
-def _lingering(pool: WorkerPool) -> int:
+def _count_in_open_batches(pool: WorkerPool) -> int:
     """Return the number of messages in incomplete batches."""
     if not isinstance(pool, BatchWorkerPool):
         return 0
-    return sum(len(slot.holds) for slot in pool.slots if slot.message is None)
+    return sum(len(slot.reserved) for slot in pool.workers if slot.message is None)
 
 
-def _waits_for(slot: Slot) -> object:
+def _awaited_future(slot: WorkerState) -> object:
     """Return the future that a worker waits for, also through awaited tasks."""
     future: object = slot.task
     while (inner := getattr(future, "_fut_waiter", None)) is not None:
@@ -320,13 +371,13 @@ def _waits_for(slot: Slot) -> object:
     return future
 
 
-def _place(task: asyncio.Task[Any]) -> str:
+def _describe_location(task: asyncio.Task[Any]) -> str:
     """Return the innermost line of the handler outside of streamfw and asyncio."""
-    place = ""
+    location = ""
     awaited: Any = task.get_coro()
     while awaited is not None:
         frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)
-        if frame is not None and not frame.f_code.co_filename.startswith((OURS, ASYNCIO)):
-            place = f", at {frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
+        if frame is not None and not frame.f_code.co_filename.startswith((STREAMFW_DIR, ASYNCIO_DIR)):
+            location = f", at {frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
         awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
-    return place
+    return location

@@ -1,4 +1,8 @@
-"""`TestApp` runs the unchanged app inside a test."""
+"""`TestApp` runs the unchanged app inside an async test.
+
+It replaces the app's brokers by memory, records what the app receives and publishes, and lets the test wait until no
+work is left (`settle`) or move the clock (`advance`).
+"""
 
 from __future__ import annotations
 
@@ -13,34 +17,34 @@ from streamfw.app import App
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.engine.assembly.parameters.providers import OVERRIDES
 from streamfw.engine.runtime.fetching.fetcher import Fetcher
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.engine.runtime.working.workers import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.errors.task_methods import explain_task_method
 from streamfw.integrations.asgi import TESTED
-from streamfw.jobs.keeper import Keeper
+from streamfw.jobs.keeper import JobMonitor
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import Outcome
 from streamfw.unit_of_work import current_unit, outside_transaction
-from streamfw.util.advice import no_seconds
-from streamfw.util.cancellation import outwait
-from streamfw.util.refusal import Refusal
+from streamfw.util.advice import not_seconds_error
+from streamfw.util.cancellation import wait_despite_cancellation
+from streamfw.util.refusal import UnsupportedMethod
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._callers import CallerPublishes
-from ._clock import SLACK, VirtualClock
-from ._failures import Failures
-from ._lent import StateGiven, bind_state, given_to, lent, not_in_memory
-from ._memory import StandIn, TransactionFactory
+from ._clock import SLACK_SECONDS, VirtualClock
+from ._failures import HandlerFailures
+from ._lent import StateGiven, bind_state, broker_config_of, check_delivery_fields, override_app
+from ._memory import FakeBroker, TransactionFactory
 from ._observations import Observations
-from ._records import Entry, Outbox, Sent, Watched
-from ._sandbox import hosting
-from ._table_work import rows_left
-from ._work import Expected, NotSettled, Work
+from ._records import DeliveryRecord, PublishRecorder, SentMessage, SubscriberRecorder
+from ._sandbox import host_other_apps
+from ._table_work import describe_pending_rows
+from ._work import ExpectedMessages, NotSettled, WorkTracker
 
-E = TypeVar("E", bound=BaseException)
-DRAIN = 1.0  # seconds that handlers may take to end after the test
-ASK_AGAIN = 0.02  # seconds between two looks at a real table
+ErrorT = TypeVar("ErrorT", bound=BaseException)
+DRAIN_SECONDS = 1.0  # how long handlers may take to finish after the test
+TABLE_POLL_SECONDS = 0.02  # the interval between two queries of a real table
 
 
 class TestApp(Observations):
@@ -70,7 +74,7 @@ class TestApp(Observations):
     """
 
     __test__ = False  # pytest: this is not a test class
-    _hosts_always = False  # all apps publish to its brokers, also outside Django's tests
+    _always_hosts = False  # if True, all apps publish to its brokers, also outside Django's tests
 
     def __init__(
         self,
@@ -90,17 +94,18 @@ class TestApp(Observations):
         self._state = state
         self._transaction = transaction
         self._timeout = timeout
-        self._failures = Failures(raise_errors, self._A_SETTLE)
+        # handlers' errors that the test has not seen yet.
+        self._failures = HandlerFailures(raise_errors, self._SETTLE_HINT)
         self._overrides = {} if dependency_overrides is None else dependency_overrides
-        self._stack = ExitStack()
-        self._runner: asyncio.Task[None] | None = None
-        self._stop = asyncio.Event()
-        self._stand_ins: dict[str, StandIn] = {}
-        self._clock: VirtualClock | None = None
-        self._entered = False
-        self._told: BaseException | None = None  # the app's failure after it was raised
+        self._stack = ExitStack()  # restores the app at the end
+        self._runner: asyncio.Task[None] | None = None  # the task that runs the app
+        self._stop = asyncio.Event()  # set to stop the app
+        self._fake_brokers: dict[str, FakeBroker] = {}  # by name. Empty with `live`.
+        self._clock: VirtualClock | None = None  # None with `live`, and on an event loop whose clock cannot be set
+        self._entered = False  # a `TestApp` is entered only once
+        self._raised_failure: BaseException | None = None  # the app's failure, once it was raised to the test
 
-    # -- life
+    # -- starting and stopping
 
     async def __aenter__(self) -> Self:
         if self._entered:
@@ -114,16 +119,17 @@ class TestApp(Observations):
         self._entered = True
         with ExitStack() as stack:
             if not self._live:
-                self._clock = VirtualClock.of(loop)
+                self._clock = VirtualClock.acquire(loop)
                 if self._clock is not None:
-                    stack.callback(self._clock.give_up)
-            self._borrow(stack)
-            self._prepare()
-            self._callers = CallerPublishes(self.app, self._watched, self._expected, self._outbox)
+                    stack.callback(self._clock.release)
+            self._override_app(stack)
+            self._build_and_record()
+            # Follows publishes with `using=` on live brokers.
+            self._caller_publishes = CallerPublishes(self.app, self._recorders, self._expected, self._publishes)
             if self._live:
-                self._callers.watch(stack)
+                self._caller_publishes.watch(stack)
             await self._start()
-            TESTED[self.app] = None if self._hosts_always else loop
+            TESTED[self.app] = None if self._always_hosts else loop
             stack.callback(TESTED.pop, self.app)
             self._stack = stack.pop_all()
         return self
@@ -132,77 +138,94 @@ class TestApp(Observations):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with self._stack:
-            failure = await self._end()
+            failure = await self._stop_app()
         if error is not None:
             explain_task_method(error)
-            for one in (*self._failures.take(), *([failure] if failure not in (None, error) else ())):
-                if one is not error:
-                    error.add_note("\n".join([f"meanwhile: {one!r}", *getattr(one, "__notes__", ())]))
+            for other_error in (*self._failures.take(), *([failure] if failure not in (None, error) else ())):
+                if other_error is not error:
+                    error.add_note("\n".join([f"meanwhile: {other_error!r}", *getattr(other_error, "__notes__", ())]))
             return
         if failure is not None:
             raise failure
         self._failures.raise_pending()
 
     if not TYPE_CHECKING:
-        __enter__ = Refusal(
+        __enter__ = UnsupportedMethod(
             "`with TestApp(app)` lacks `async`: in an `async def` test, write `async with TestApp(app) as tb:`. A "
             "`def` test writes `with SyncTestApp(app) as tb:`"
         )
         __exit__ = __enter__
 
-    def _borrow(self, stack: ExitStack) -> None:
-        """Use the app, on memory unless `live`."""
-        brokers = None if self._live else self._make_stand_ins
+    def _override_app(self, stack: ExitStack) -> None:
+        """Give the app the test's state and, unless `live`, brokers in memory. `stack` restores it."""
+        create_brokers = None if self._live else self._make_fake_brokers
         stack.enter_context(
-            lent(self.app, brokers, self._state, self._watch_connection, drain_timeout=DRAIN, wait=self._timeout)
+            override_app(
+                self.app,
+                create_brokers,
+                self._state,
+                self._watch_connection,
+                drain_timeout=DRAIN_SECONDS,
+                wait=self._timeout,
+            )
         )
 
-    def _make_stand_ins(self, names: Iterable[str]) -> dict[str, StandIn]:
+    def _make_fake_brokers(self, names: Iterable[str]) -> dict[str, FakeBroker]:
         clock = self._clock.time if self._clock is not None else None
-        given = {name: given_to(self.app, name) for name in names}
-        self._stand_ins = {
-            name: StandIn(name, clock, self._transaction, one.routes, one.url) for name, one in given.items()
+        configs = {name: broker_config_of(self.app, name) for name in names}
+        self._fake_brokers = {
+            name: FakeBroker(name, clock, self._transaction, config.routes, config.url)
+            for name, config in configs.items()
         }
-        return self._stand_ins
+        return self._fake_brokers
 
-    def _prepare(self) -> None:
+    def _build_and_record(self) -> None:
         """Build the app and observe its subscribers."""
-        self._overridden = dict(self._overrides)
+        self._overrides_at_entry = dict(self._overrides)  # a copy, to detect later changes
         context = copy_context()
-        context.run(OVERRIDES.set, self._overridden)
+        context.run(OVERRIDES.set, self._overrides_at_entry)
         built = context.run(self.app.build)
         if not self._live:
-            not_in_memory(built.declared(), self._stand_ins)
+            check_delivery_fields(built.declared(), self._fake_brokers)
         if self._state is not None:
             bind_state(built, self._state)
-        self._watched = []
+        self._recorders = []  # a recorder for each subscriber
+        # The table routes, by broker.
         self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes}
-        self._expected = Expected(self._watched)
-        asides: set[tuple[str, str | None]] = set()
-        self._outbox = Outbox(self._on_sending, self._on_refused, asides)
-        self._work = Work(self._watched, self._outbox, self._ready, self._check, self._clock)
+        self._expected = ExpectedMessages(self._recorders)  # what live brokers have yet to deliver
+        dead_letter_targets: set[tuple[str, str | None]] = set()
+        # Records all publishes.
+        self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_targets)
+        # Waits until no work is left.
+        self._work = WorkTracker(
+            self._recorders, self._publishes, self._describe_ready, self._require_running, self._clock
+        )
 
-        def watch(subscriber: BuiltSubscriber) -> None:
-            one = Watched(subscriber, self._on_error, self._on_end)
-            subscriber.make_plan = self._watching(one, subscriber.make_plan)
-            asides.add((subscriber.broker, subscriber.subscription.dead_letter))
-            self._watched.append(one)
-            self._expected.add(one, self._outbox.messages if self._live else ())
+        def add_recorder(subscriber: BuiltSubscriber) -> None:
+            recorder = SubscriberRecorder(subscriber, self._on_error, self._on_outcome)
+            subscriber.make_plan = self._with_recording(recorder, subscriber.make_plan)
+            dead_letter_targets.add((subscriber.broker, subscriber.subscription.dead_letter))
+            self._recorders.append(recorder)
+            self._expected.add(recorder, self._publishes.messages if self._live else ())
 
-        built.on_added = watch
+        built.on_added = add_recorder
         for subscriber in built.declared():
-            watch(subscriber)
+            add_recorder(subscriber)
 
-    def _watching(self, one: Watched, make_plan: Callable[[Any], Plan]) -> Callable[[Any], Plan]:
-        def make_watched_plan(source: Any) -> Plan:
+    def _with_recording(
+        self, subscriber: SubscriberRecorder, make_plan: Callable[[Any], PumpPlan]
+    ) -> Callable[[Any], PumpPlan]:
+        """Return a wrapper of `make_plan` whose plans report to `subscriber` and use the test's clock."""
+
+        def make_recorded_plan(source: Any) -> PumpPlan:
             plan = make_plan(source)
-            plan.call = one.call(plan.call)
-            plan.policy.witness = one.decided
+            plan.call = subscriber.wrap_call(plan.call)
+            plan.policy.witness = subscriber.record_outcome
             if self._clock is not None:
                 plan.clock = self._clock.time
             return plan
 
-        return make_watched_plan
+        return make_recorded_plan
 
     async def _start(self) -> None:
         """Run the app in its own task, because a fixture may be left in another task than it was entered in."""
@@ -212,81 +235,85 @@ class TestApp(Observations):
         try:
             await asyncio.wait({runner, started}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            await self._end(at_once=True)
+            await self._stop_app(at_once=True)
             raise
         if runner.done():
             runner.result()
             raise AssertionError("the app ended before it had started")
 
     async def _run(self, started: asyncio.Future[None]) -> None:
-        async with self.app.running(), hosting(self.app, self._hosts_always):
+        async with self.app.running(), host_other_apps(self.app, self._always_hosts):
             started.set_result(None)
             await self._stop.wait()
 
-    async def _end(self, at_once: bool = False) -> BaseException | None:
-        """End the app. Return the error that ended it, unless the test has seen it."""
+    async def _stop_app(self, at_once: bool = False) -> BaseException | None:
+        """Stop the app. Return the error that ended it, unless the test has seen it."""
         runner = self._runner
         assert runner is not None
         self._stop.set()
         if at_once:
             runner.cancel()
-        if cancellation := await outwait(runner, runner.cancel):
+        if cancellation := await wait_despite_cancellation(runner, runner.cancel):
             raise cancellation
         failure = None if runner.cancelled() else runner.exception()
-        return failure if failure is not self._told else None
+        return failure if failure is not self._raised_failure else None
 
-    # -- what it is told
+    # -- callbacks
 
     def _watch_connection(self, broker: str, connection: Any) -> None:
-        self._outbox.watch(broker, connection)
+        self._publishes.watch(broker, connection)
 
     def _on_sending(self, broker: str, message: Outgoing) -> None:
         if self._live:
-            self._expected.sending(broker, message)
+            self._expected.record_sending(broker, message)
 
     def _on_refused(self, broker: str, message: Outgoing) -> None:
         if self._live:
-            self._expected.refused(broker, message)
+            self._expected.record_refusal(broker, message)
 
-    def _on_end(self, one: Watched, message: Message, outcome: Outcome) -> None:
+    def _on_outcome(self, recorder: SubscriberRecorder, message: Message, outcome: Outcome) -> None:
         if self._live:
-            self._expected.ended(one, message, outcome)
+            self._expected.record_outcome(recorder, message, outcome)
 
-    def _on_error(self, one: Watched, entry: Entry, error: BaseException) -> None:
+    def _on_error(self, recorder: SubscriberRecorder, entry: DeliveryRecord, error: BaseException) -> None:
         message = entry.message
         outcome = f"; the outcome is {entry.outcome!r}" if entry.outcome is not None else ""
         self._failures.add(
-            error, f"in {one.where_of(entry)}, with message {message.message_id}, attempt {message.attempt}{outcome}"
+            error,
+            f"in {recorder.where_of(entry)}, with message {message.message_id}, attempt {message.attempt}{outcome}",
         )
 
-    def _ready(self) -> Iterable[str]:
+    def _describe_ready(self) -> Iterable[str]:
         """Describe the messages that brokers have for subscribers now."""
         if self._live:
-            return self._expected.missing()
+            return self._expected.describe_missing()
         return [
-            f"{one.where} has messages ready at its broker"
-            for one in self._watched
-            if self._stand_ins[one.built.broker].ready(one.built.subscription)
-            and one.pump.lanes.held < one.pump.plan.held
-            and not one.built.has_left
+            f"{recorder.where} has messages ready at its broker"
+            for recorder in self._recorders
+            if self._fake_brokers[recorder.built.broker].has_ready_message(recorder.built.subscription)
+            and recorder.pump.lanes.held < recorder.pump.plan.held
+            and not recorder.built.has_left
         ]
 
-    def _check(self) -> None:
-        """Raise the error that ended the app."""
+    def _require_running(self) -> None:
+        """Raise the error that ended the app.
+
+        Also raise if this `TestApp` does not run, or its overrides have changed.
+        """
         if self._runner is None:
             raise NotRunning("this TestApp is not entered: async with TestApp(app) as tb")
-        if self._overrides != self._overridden:
+        if self._overrides != self._overrides_at_entry:
             raise Unsupported("dependency_overrides has changed: set them before the TestApp is entered")
         failure = self.app.failure
         if self._runner.done():
             failure = None if self._runner.cancelled() else self._runner.exception()
         if failure is not None:
-            self._told = failure
+            self._raised_failure = failure
             raise failure
         if self._runner.done():
             raise NotRunning("this TestApp was left: nothing runs any more")
 
-    # -- what a test does
+    # -- methods for tests
 
     async def publish(
         self,
@@ -298,7 +325,7 @@ class TestApp(Observations):
         **options: Unpack[PublishOptions],
     ) -> str:
         """Publish like `App.publish`, and return the message id. Wait for the effects with `settle`."""
-        self._check()
+        self._require_running()
         # A test may keep a transaction open, which its handlers share.
         with outside_transaction() if current_unit() is None else nullcontext():
             return await self.app.publish(name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
@@ -315,38 +342,48 @@ class TestApp(Observations):
         Raises errors of handlers (several as an `ExceptionGroup`), `NotSettled` after `timeout` seconds of real time,
         and the error that ended the app.
         """
-        await self._until(self._settled(self._work_of(), self._timeout if timeout is None else timeout))
+        await self._await_and_raise_errors(
+            self._wait_until_settled(self._checked_work(), self._timeout if timeout is None else timeout)
+        )
 
-    async def _settled(self, work: Work, seconds: float) -> None:
+    async def _wait_until_settled(self, work: WorkTracker, seconds: float) -> None:
+        """Wait for all messages and, with `live`, also for the rows in the service's own tables."""
         deadline = work.now() + seconds
-        await self._messages_settled(work, seconds)
+        await self._wait_for_messages(work, seconds)
         while self._live and self._routes:
-            handled = [len(one.entries) for one in self._watched]
-            left = await rows_left(self.app, self._watched, self._expected.later())
-            if not left and work.settled() and handled == [len(one.entries) for one in self._watched]:
+            entry_counts = [len(recorder.entries) for recorder in self._recorders]
+            pending_rows = await describe_pending_rows(self.app, self._recorders, self._expected.not_due())
+            if (
+                not pending_rows
+                and work.is_settled()
+                and entry_counts == [len(recorder.entries) for recorder in self._recorders]
+            ):
                 return
             if work.now() > deadline:
-                raise NotSettled("\n  ".join([f"not settled within {seconds:g} s:", *left]))
-            await asyncio.sleep(ASK_AGAIN)
-            await self._messages_settled(work, seconds)
+                raise NotSettled("\n  ".join([f"not settled within {seconds:g} s:", *pending_rows]))
+            await asyncio.sleep(TABLE_POLL_SECONDS)
+            await self._wait_for_messages(work, seconds)
 
-    async def _messages_settled(self, work: Work, seconds: float) -> None:
+    async def _wait_for_messages(self, work: WorkTracker, seconds: float) -> None:
+        """Wait until no message is left, including those that callers and handlers publish in their
+        own transactions.
+        """
         deadline = work.now() + seconds
-        await self._release_publishes()
-        await self._callers.find_committed()
+        await self._send_pending_publishes()
+        await self._caller_publishes.find_committed()
         await work.until_settled(seconds)
         # Handlers may have transactions of their own.
-        while await self._callers.find_committed() or await self._release_publishes():
+        while await self._caller_publishes.find_committed() or await self._send_pending_publishes():
             if work.now() > deadline:
-                raise work.not_settled(f"not settled within {seconds:g} s")
+                raise work.not_settled_error(f"not settled within {seconds:g} s")
             await work.until_settled(seconds)
 
-    async def _release_publishes(self) -> bool:
+    async def _send_pending_publishes(self) -> bool:
         """Send what waits for the end of an ``atomic()`` in a ``TestCase`` of Django. Return whether there was any."""
-        return any([await one.uncommitted.release() for one in self._stand_ins.values()])
+        return any([await broker.uncommitted.send_pending() for broker in self._fake_brokers.values()])
 
-    def _sent(self) -> list[Sent]:
-        return list(self._outbox.messages)
+    def _sent(self) -> list[SentMessage]:
+        return list(self._publishes.messages)
 
     async def advance(self, seconds: float, timeout: float | None = None) -> None:
         """Let `seconds` pass, without real waiting. Retries, delays, timeouts of handlers and their
@@ -358,19 +395,20 @@ class TestApp(Observations):
         than `timeout`.
         """
         if not hasattr(seconds, "__float__"):
-            raise no_seconds("advance(..)", seconds)
+            raise not_seconds_error("advance(..)", seconds)
         if not seconds >= 0:
             raise ValueError(f"advance({seconds!r}): seconds, zero or more")
-        bound = self._timeout if timeout is None else timeout
-        work = self._work_of()
+        timeout_seconds = self._timeout if timeout is None else timeout
+        work = self._checked_work()
         if self._live:
-            if seconds >= bound:
+            if seconds >= timeout_seconds:
                 raise ValueError(
-                    f"advance({seconds:g}) with live=True really takes so long, and timeout is {bound:g} s: let the "
+                    f"advance({seconds:g}) with live=True really takes so long, and timeout is {timeout_seconds:g} s: "
+                    "let the "
                     "pauses be shorter in this test, or give it more time with timeout="
                 )
             await asyncio.sleep(seconds)
-            await self._until(self._settled(work, bound))
+            await self._await_and_raise_errors(self._wait_until_settled(work, timeout_seconds))
             return
         if self._clock is None:
             loop = type(asyncio.get_running_loop()).__module__
@@ -378,31 +416,37 @@ class TestApp(Observations):
                 f"advance() moves the clock of asyncio's own event loop, and that of {loop} cannot be moved: run this "
                 "test on asyncio.new_event_loop()"
             )
-        await self._until(self._advance(work, self._clock, seconds, bound))
+        await self._await_and_raise_errors(self._advance(work, self._clock, seconds, timeout_seconds))
 
-    async def _advance(self, work: Work, clock: VirtualClock, seconds: float, bound: float) -> None:
-        """Move from timer to timer, and wait for quiet in between. Ends early if a handler failed."""
-        deadline = work.now() + bound
-        with clock.standing():
-            began = clock.time()
-            end = began + seconds
-            await self._release_publishes()
+    async def _advance(self, work: WorkTracker, clock: VirtualClock, seconds: float, timeout_seconds: float) -> None:
+        """Move the clock from timer to timer, and wait in between until nothing more happens.
+
+        Stop early if a handler fails.
+        """
+        deadline = work.now() + timeout_seconds
+        with clock.frozen():
+            started_at = clock.time()
+            end = started_at + seconds
+            await self._send_pending_publishes()
             while True:
                 now = clock.time()
-                what = f"advance({seconds:g}) came to {now - began:g} s in {bound:g} s of real time (timeout=)"
-                await work.until_quiet(deadline, bound, what)
-                has_news = await work.thread_has_worked(bound)
-                must_go_on = has_news or self._handler_blocks_test()
-                if (now >= end and not must_go_on) or self._failures.pending:
+                timeout_message = (
+                    f"advance({seconds:g}) came to {now - started_at:g} s in {timeout_seconds:g} s of real "
+                    "time (timeout=)"
+                )
+                await work.until_quiet(deadline, timeout_seconds, timeout_message)
+                thread_has_worked = await work.wait_for_thread_call(timeout_seconds)
+                must_go_on = thread_has_worked or self._handler_blocks_test()
+                if (now >= end and not must_go_on) or self._failures.has_pending:
                     return
                 if work.now() > deadline:
-                    raise work.not_settled(what)
-                if has_news:
+                    raise work.not_settled_error(timeout_message)
+                if thread_has_worked:
                     continue
-                due = clock.next_timer(_is_idle)
+                due = clock.next_timer(_is_periodic_timer)
                 if due is not None and must_go_on:
                     end = max(end, due)
-                if due is None or due > end + SLACK:
+                if due is None or due > end + SLACK_SECONDS:
                     clock.move_to(end)
                 else:
                     end += clock.move_past(due)  # later timers move by the same time
@@ -411,31 +455,35 @@ class TestApp(Observations):
         """Return whether a handler waits in the test's own thread, so that `advance` cannot return yet."""
         return False
 
-    async def _until(self, waiting: Coroutine[Any, Any, None]) -> None:
-        """Await something. Errors that handlers raised meanwhile come before a timeout."""
+    async def _await_and_raise_errors(self, waiting: Coroutine[Any, Any, None]) -> None:
+        """Await `waiting`, and then raise the errors of handlers.
+
+        If `waiting` fails, add them to its error as notes.
+        """
         try:
             await waiting
         except Exception as error:
-            for one in self._failures.take():
-                error.add_note("\n".join([f"meanwhile: {one!r}", *getattr(one, "__notes__", ())]))
+            for handler_error in self._failures.take():
+                error.add_note("\n".join([f"meanwhile: {handler_error!r}", *getattr(handler_error, "__notes__", ())]))
             raise
         self._failures.raise_pending()
 
-    def _work_of(self) -> Work:
-        self._check()
+    def _checked_work(self) -> WorkTracker:
+        """Return the work tracker, after a check that the app still runs."""
+        self._require_running()
         return self._work
 
     def expect(
-        self, kinds: type[E] | tuple[type[E], ...], *, match: str | None = None
-    ) -> AbstractContextManager[list[E]]:
+        self, kinds: type[ErrorT] | tuple[type[ErrorT], ...], *, match: str | None = None
+    ) -> AbstractContextManager[list[ErrorT]]:
         """Expect errors of these types from handlers within the block, so that they are not raised. The block gets a
         list of them. Raises `AssertionError` at its end if there was none, or none whose text matches `match`."""
         return self._failures.expect(kinds, match)
 
 
-def _is_idle(callback: Any) -> bool:
+def _is_periodic_timer(callback: Any) -> bool:
     """Return whether this is one of streamfw's periodic timers, which need not be awaited."""
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, WorkerPool):
-        return callback.__name__ == "_check_timeouts" and not owner.running
-    return isinstance(owner, Fetcher | Keeper) and callback.__name__ in ("_tick", "_look")
+        return callback.__name__ == "_check_timeouts" and not owner.busy_workers
+    return isinstance(owner, Fetcher | JobMonitor) and callback.__name__ in ("_tick", "_look")

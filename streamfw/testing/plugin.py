@@ -17,14 +17,16 @@ pytest.register_assert_rewrite("streamfw.testing.conformance")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Switch before pytest-django sets Django up, which may build apps or publish."""
-    if any(getattr(one, "__name__", "") == "pytest_django.plugin" for one in early_config.pluginmanager.get_plugins()):
+    """Turn on the protection of real databases before pytest-django sets Django up, which may build apps or publish."""
+    if any(
+        getattr(plugin, "__name__", "") == "pytest_django.plugin" for plugin in early_config.pluginmanager.get_plugins()
+    ):
         PytestDjango.loaded = True  # for good, because threads and `atexit` may publish after the session
 
 
 def pytest_sessionstart() -> None:
-    """Note the real databases, before a fixture replaces their names."""
+    """Record the real databases, before a fixture replaces their names."""
     if PytestDjango.loaded and "django.conf" in sys.modules and sys.modules["django.conf"].settings.configured:
-        from streamfw.integrations.django.real_databases import note_real_databases
+        from streamfw.integrations.django.real_databases import record_real_databases
 
-        note_real_databases()
+        record_real_databases()

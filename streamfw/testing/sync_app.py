@@ -1,7 +1,8 @@
 """`SyncTestApp` runs the unchanged app inside a blocking test.
 
-A `def` handler runs only while the test's thread waits. So it cannot answer a request from another thread, such as that
-of Django's live server. Its ``timeout=`` counts real time, and fails the message after the handler has returned.
+It wraps a `TestApp` (`HostedTestApp`), whose event loop runs in another thread. A `def` handler runs in the test's
+thread, and only while the test's thread waits. So it cannot answer a request from another thread, such as that of
+Django's live server. Its ``timeout=`` counts real time, and fails the message after the handler has returned.
 """
 
 from __future__ import annotations
@@ -15,27 +16,30 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast
 
 from streamfw.app import App
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.engine.publishing.publisher import Publisher
-from streamfw.engine.publishing.sync_publisher import of_this_thread
+from streamfw.engine.publishing.sync_publisher import with_thread_connection
 from streamfw.errors import NotRunning, ReplyTimeout, Unsupported
 from streamfw.jobs import Jobs
-from streamfw.util.lazy_text import with_this_language
-from streamfw.util.refusal import Refusal
-from streamfw.util.waiting import TEST_LOOPS, run_here
+from streamfw.util.lazy_text import with_active_language
+from streamfw.util.refusal import UnsupportedMethod
+from streamfw.util.waiting import TEST_LOOPS, run_in_this_thread
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._clock import real_time
 from ._host import ThreadOfTest
-from ._hosted import AnyTransactionFactory, Hosted
+from ._hosted import AnyTransactionFactory, HostedTestApp
 from ._lent import StateGiven
-from ._libraries import check_libraries, thread_sensitive_calls_to
+from ._libraries import check_libraries, route_thread_sensitive_calls
 from ._observations import Observations
-from ._records import Sent
+from ._records import SentMessage
 
 E = TypeVar("E", bound=BaseException)
 T = TypeVar("T")
-_NEED_HANDLERS: Final = frozenset(one.__code__ for one in (App.request, Publisher.request, Jobs.result))
+# The code objects of the calls that wait for a handler. Handlers run while the test blocks in one of them.
+_CALLS_THAT_NEED_HANDLERS: Final = frozenset(
+    method.__code__ for method in (App.request, Publisher.request, Jobs.result)
+)
 
 
 class SyncTestApp(Observations):
@@ -54,7 +58,7 @@ class SyncTestApp(Observations):
     """
 
     __test__ = False  # pytest: this is not a test class
-    _A_SETTLE = Hosted._A_SETTLE
+    _SETTLE_HINT = HostedTestApp._SETTLE_HINT
 
     def __init__(
         self,
@@ -68,8 +72,9 @@ class SyncTestApp(Observations):
         timeout: float = 10.0,
     ) -> None:
         super().__init__(_app_of_tasks() if app is None else app)
-        self._thread = ThreadOfTest()
-        self._hosted = Hosted(
+        self._thread = ThreadOfTest()  # makes the app's blocking calls while the test waits
+        # The `TestApp` that does the work.
+        self._hosted = HostedTestApp(
             self.app,
             self._thread,
             transaction,
@@ -79,10 +84,10 @@ class SyncTestApp(Observations):
             raise_errors=raise_errors,
             timeout=timeout,
         )
-        self._stack = ExitStack()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stack = ExitStack()  # stops the event loop at the end
+        self._loop: asyncio.AbstractEventLoop | None = None  # None until the test app is entered
 
-    # -- life
+    # -- starting and stopping
 
     def __enter__(self) -> Self:
         _refuse_running_loop()
@@ -90,20 +95,20 @@ class SyncTestApp(Observations):
             raise NotRunning("a SyncTestApp is entered once; make another one for another run")
         check_libraries()
         with ExitStack() as stack:
-            loop = _Loop()
+            loop = _TestLoop()
             self._loop = loop
             self._thread.attach(loop)
             runner = threading.Thread(target=loop.run_until_stopped, name="SyncTestApp", daemon=True)
             runner.start()
             stack.callback(runner.join)
-            stack.callback(loop.call_soon_threadsafe, loop.end)
-            stack.enter_context(thread_sensitive_calls_to(self._hosted, loop))
-            TEST_LOOPS[loop] = self._wait_for_caller
+            stack.callback(loop.call_soon_threadsafe, loop.stop_for_good)
+            stack.enter_context(route_thread_sensitive_calls(self._hosted, loop))
+            TEST_LOOPS[loop] = self._run_for_blocking_call
             stack.callback(TEST_LOOPS.pop, loop)
             context = copy_context()
-            context.run(HOST.set, self._hosted)
-            context.run(self._wait, loop, self._hosted.__aenter__(), False)
-            self._watched = self._hosted._watched
+            context.run(SYNC_TEST_THREAD.set, self._hosted)
+            context.run(self._run_in_loop, loop, self._hosted.__aenter__(), False)
+            self._recorders = self._hosted._recorders
             self._routes = self._hosted._routes
             self._stack = stack.pop_all()
         return self
@@ -113,15 +118,15 @@ class SyncTestApp(Observations):
     ) -> None:
         __tracebackhide__ = True
         with self._stack:
-            self._wait(self._running_loop(), self._hosted.__aexit__(kind, error, trace), handlers=False)
+            self._run_in_loop(self._running_loop(), self._hosted.__aexit__(kind, error, trace), run_handlers=False)
 
     if not TYPE_CHECKING:
-        __aenter__ = Refusal(
+        __aenter__ = UnsupportedMethod(
             "a SyncTestApp is for `def` tests: an `async def` test writes `async with TestApp(app) as tb:`"
         )
         __aexit__ = __aenter__
 
-    # -- what a test does
+    # -- methods for tests
 
     def publish(
         self,
@@ -135,12 +140,12 @@ class SyncTestApp(Observations):
         """Publish like `App.publish`, and return the message id. Let its handlers run with `settle`."""
         _refuse_running_loop()
         loop = self._running_loop()
-        publishing = self._hosted.publish(
-            name, payload, broker=broker, allow_unroutable=allow_unroutable, **of_this_thread(options)
+        publish_call = self._hosted.publish(
+            name, payload, broker=broker, allow_unroutable=allow_unroutable, **with_thread_connection(options)
         )
         if options.get("using") is not None:  # on the caller's connection
-            return run_here(publishing)
-        return self._wait(loop, with_this_language(publishing), handlers=False)
+            return run_in_this_thread(publish_call)
+        return self._run_in_loop(loop, with_active_language(publish_call), run_handlers=False)
 
     def settle(self, timeout: float | None = None) -> None:
         """Run handlers until no work is left. See `TestApp.settle`.
@@ -149,12 +154,12 @@ class SyncTestApp(Observations):
         takes, at most a hundredth of `timeout` is counted for it.
         """
         __tracebackhide__ = True
-        self._wait(self._loop_for_handlers("settle"), self._hosted.settle(timeout), handlers=True)
+        self._run_in_loop(self._loop_for_handlers("settle"), self._hosted.settle(timeout), run_handlers=True)
 
     def advance(self, seconds: float, timeout: float | None = None) -> None:
         """Let `seconds` pass without real waiting, and run the handlers that become due. See `TestApp.advance`."""
         __tracebackhide__ = True
-        self._wait(self._loop_for_handlers("advance"), self._hosted.advance(seconds, timeout), handlers=True)
+        self._run_in_loop(self._loop_for_handlers("advance"), self._hosted.advance(seconds, timeout), run_handlers=True)
 
     def expect(
         self, kinds: type[E] | tuple[type[E], ...], *, match: str | None = None
@@ -162,7 +167,7 @@ class SyncTestApp(Observations):
         """Expect errors of these types from handlers within the block. See `TestApp.expect`."""
         return self._hosted.expect(kinds, match=match)
 
-    def _sent(self) -> list[Sent]:
+    def _sent(self) -> list[SentMessage]:
         return self._hosted._sent()
 
     # -- waiting for the loop
@@ -175,6 +180,9 @@ class SyncTestApp(Observations):
         return self._loop
 
     def _loop_for_handlers(self, method: str) -> asyncio.AbstractEventLoop:
+        """Return the event loop, after a check that `method` may run handlers here: in the test's thread, outside a
+        handler.
+        """
         _refuse_running_loop()
         loop = self._running_loop()
         if not self._thread.is_current:
@@ -183,24 +191,33 @@ class SyncTestApp(Observations):
             raise Unsupported(f"{method}() in a handler would wait for that handler: call it in the test")
         return loop
 
-    def _wait_for_caller(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
-        """Take the place of `run_in`."""
+    def _run_for_blocking_call(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` for a blocking call into the app.
+
+        This replaces `run_in`, so that a request's handler can run meanwhile.
+        """
         try:
-            return self._wait(loop, work, handlers=getattr(work, "cr_code", None) in _NEED_HANDLERS)
+            return self._run_in_loop(
+                loop, work, run_handlers=getattr(work, "cr_code", None) in _CALLS_THAT_NEED_HANDLERS
+            )
         except ReplyTimeout as error:
             if not self._thread.is_current:
                 error.add_note("a SyncTestApp runs `def` handlers only while the test's own thread waits for them")
             raise
 
-    def _wait(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], handlers: bool) -> T:
-        """Return the result of `work` in `loop`, and make the app's blocking calls meanwhile."""
+    def _run_in_loop(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], run_handlers: bool) -> T:
+        """Run `work` in `loop` and return its result. Meanwhile, make the app's blocking calls if this is the test's
+        thread.
+
+        Handlers run only with `run_handlers`.
+        """
         __tracebackhide__ = True
-        if handlers and loop is self._loop:
+        if run_handlers and loop is self._loop:
             work = self._hosted.with_handlers(work)
-        future = asyncio.run_coroutine_threadsafe(_caught(work), loop)
+        future = asyncio.run_coroutine_threadsafe(_result_or_error(work), loop)
         try:
             if self._thread.is_current:
-                self._thread.serve(future, handlers)
+                self._thread.serve(future, run_handlers)
             result, error = future.result()
         finally:
             future.cancel()  # after Ctrl-C, or the timeout of a test
@@ -209,9 +226,12 @@ class SyncTestApp(Observations):
         return cast(T, result)
 
 
-async def _caught(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
-    """Return a result or an error. A future would replace a `TimeoutError`, and a task would end the loop by a
-    `KeyboardInterrupt`."""
+async def _result_or_error(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
+    """Await `work`, and return its result and None, or None and its error.
+
+    The error is not raised, because a future would replace a `TimeoutError`, and a task would stop the loop with a
+    `KeyboardInterrupt`.
+    """
     __tracebackhide__ = True
     try:
         return await work, None
@@ -221,23 +241,23 @@ async def _caught(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | 
         return None, error
 
 
-class _Loop(asyncio.SelectorEventLoop):
-    """An event loop whose clock `advance` can move, and that goes on while the test freezes time."""
+class _TestLoop(asyncio.SelectorEventLoop):
+    """An event loop whose clock `advance` can move, and that keeps running while the test freezes time."""
 
-    _ends = False
+    _should_stop = False
 
     def time(self) -> float:
         return real_time()
 
-    def end(self) -> None:
-        self._ends = True
+    def stop_for_good(self) -> None:
+        self._should_stop = True
         self.stop()
 
     def run_until_stopped(self) -> None:
-        """Run until `end`. Then cancel the tasks that are left, as `asyncio.run` does, and close."""
+        """Run until `stop_for_good`. Then cancel the tasks that are left, as `asyncio.run` does, and close."""
         with asyncio.Runner(loop_factory=lambda: self) as runner:
             runner.get_loop()
-            while not self._ends:
+            while not self._should_stop:
                 with suppress(KeyboardInterrupt, SystemExit):  # the task that raised it has it too
                     self.run_forever()
 

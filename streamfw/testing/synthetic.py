@@ -1,10 +1,10 @@
-"""Two very different brokers in process.
+"""Two in-process brokers with very different designs.
 
 They test the contract, together with the real brokers. They are also examples: complete, small, and passing the
 conformance suite.
 
 - `PositionalBroker`: a log. Partitions move between the sources of a group, settlement is a position, and single
-  messages cannot be released. It shows how to use `Watermark` and how a source holds its pump.
+  messages cannot be released. It shows how to use `Watermark` and how a source pauses its pump.
 - `PushBroker`: channels. Messages arrive before they are fetched, tags are valid on one channel, and a broken
   connection ends all of them. It shows buffers, multiple acknowledgements, and deliveries of a lost channel.
 

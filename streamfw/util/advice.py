@@ -7,14 +7,15 @@ from enum import Enum
 from os import PathLike
 from typing import Final
 
-FOR_TIME_ZONES: Final = dict.fromkeys(
+# By the name of a wrong option.
+TIME_ZONE_REMEDIES: Final = dict.fromkeys(
     ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
 )
-_ANY_BYTES: Final = '; write bytes(value).decode("utf-8", "surrogateescape")'
+_BINARY_REMEDY: Final = '; write bytes(value).decode("utf-8", "surrogateescape")'
 
 
-def as_seconds(*values: object) -> str:
-    """Say how the first duration or point in time among `values` becomes a number of seconds."""
+def seconds_remedy(*values: object) -> str:
+    """Return advice on how the first duration or point in time among `values` becomes a number of seconds."""
     for value in values:
         if isinstance(value, timedelta):
             return "; write .total_seconds() after the timedelta"
@@ -25,20 +26,20 @@ def as_seconds(*values: object) -> str:
     return ""
 
 
-def no_seconds(parameter: str, value: object) -> TypeError:
+def not_seconds_error(parameter: str, value: object) -> TypeError:
     """Return the error for a `parameter` that takes seconds, and has got no number."""
-    return TypeError(f"{parameter} takes a number of seconds, not {type(value).__name__}{as_seconds(value)}")
+    return TypeError(f"{parameter} takes a number of seconds, not {type(value).__name__}{seconds_remedy(value)}")
 
 
-def as_attempts(option: str, value: object) -> str:
-    """Say how the number of retries in another framework's `option` becomes a number of attempts."""
+def attempts_remedy(option: str, value: object) -> str:
+    """Return advice on how the number of retries in another framework's `option` becomes a number of attempts."""
     if option not in ("retries", "max_retries", "retry") or not str(value).isdecimal():
         return ""
     return f"; the first attempt counts too, so write attempts={int(str(value)) + 1}"
 
 
-def as_text(value: object) -> str:
-    """Say how `value` becomes text."""
+def text_remedy(value: object) -> str:
+    """Return advice on how `value` becomes text."""
     if hasattr(value, "get_secret_value"):  # `str` would give asterisks
         return "; write .get_secret_value() after it, if logs and other services may see it"
     if isinstance(value, Enum):
@@ -47,20 +48,23 @@ def as_text(value: object) -> str:
         return "; write str(..) around it"
     if isinstance(value, bytes) and value.isascii() and value.decode().isprintable():
         return "; write .decode() after the bytes"
-    return _ANY_BYTES
+    return _BINARY_REMEDY
 
 
-def as_key(value: object) -> str:
-    """Say how `value` becomes a key. One key that is valid text says nothing about the next, which may be binary."""
+def key_remedy(value: object) -> str:
+    """Return advice on how `value` becomes a key.
+
+    Bytes always get the advice for binary data. Even if this key is valid text, the next one may not be.
+    """
     if isinstance(value, bytes | bytearray | memoryview):
-        return f"{_ANY_BYTES}, and Kafka gets the same bytes; for a broker whose keys are text, write .hex()"
-    return as_text(value)
+        return f"{_BINARY_REMEDY}, and Kafka gets the same bytes; for a broker whose keys are text, write .hex()"
+    return text_remedy(value)
 
 
-def as_url(value: object) -> str:
-    """Say how `value` becomes the text of a URL."""
+def url_remedy(value: object) -> str:
+    """Return advice on how `value` becomes the text of a URL."""
     if isinstance(value, PathLike):
         return '; for a file of SQLite, write f"sqlite:///{path}"'
     if hasattr(value, "render_as_string"):  # of SQLAlchemy, whose `str` hides the password
         return "; write .render_as_string(hide_password=False) after it"
-    return as_text(value) if hasattr(value, "scheme") or isinstance(value, bytes) else ""
+    return text_remedy(value) if hasattr(value, "scheme") or isinstance(value, bytes) else ""

@@ -1,7 +1,7 @@
 """Lets a task clean up after one of anyio's scopes has cancelled it.
 
-``task.cancel()`` interrupts a task once. A scope of anyio interrupts it again at every turn of the loop, so nothing
-could be closed. A shield stops those repetitions. It has no effect on ``task.cancel()``.
+``task.cancel()`` interrupts a task once. A scope of anyio interrupts it again at every iteration of the event loop, so
+nothing could be closed. A shield stops those repetitions. It has no effect on ``task.cancel()``.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from anyio import CancelScope
 
 
-class Shield:
-    """A context for one task. While it is up, the scopes around it cancel nothing."""
+class AnyioShield:
+    """A context manager for one task. While the shield is active, the anyio scopes around it cancel nothing."""
 
-    def __init__(self, is_up: bool = False) -> None:
-        self._is_up = is_up
+    def __init__(self, is_active: bool = False) -> None:
+        self._starts_active = is_active
         self._scope: CancelScope | None = None
 
     def __enter__(self) -> Self:
         if self._scope is None and "anyio" in sys.modules:  # otherwise no scope exists
             from anyio import CancelScope
 
-            self._scope = CancelScope(shield=self._is_up).__enter__()
+            self._scope = CancelScope(shield=self._starts_active).__enter__()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -39,11 +39,12 @@ class Shield:
             self._scope = None
 
     @contextmanager
-    def set_aside(self, scope_around: Callable[[object], object]) -> Generator[None, None, None]:
+    def suspend(self, scope_around: Callable[[object], object]) -> Generator[None, None, None]:
         """Leave the shield for a block that may end in another task or scope, as that of a test's fixture does.
 
-        If an inner scope is open, the shield stays. That scope already requires the block to end where it began.
-        If the block ends in another scope, the shield stays away, because the cleanup may have to leave that scope.
+        `scope_around` returns the parent of a scope. If an inner scope is open, the shield stays. That scope already
+        requires the block to end where it began. If the block ends in another scope, the shield is not entered again,
+        because the cleanup may have to leave that scope.
         """
         outer = scope_around(self._scope)
         self.__exit__()
@@ -54,8 +55,8 @@ class Shield:
             if scope_around(self._scope) is not outer:
                 self.__exit__()
 
-    def up_if_cancelled(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    def activate_if_cancelled(
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Protect the remaining steps of an `ExitStack`, once a cancellation has arrived. Give it to ``push``."""
         if self._scope is not None and isinstance(error, asyncio.CancelledError):

@@ -1,6 +1,6 @@
 """Reads from a function's bytecode whether it may have forgotten an ``await`` or a ``return``.
 
-The answers are guesses. They serve the build, so that a message pays nothing for them.
+The results are guesses. Only the build uses them, so they add no cost per message.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from streamfw.util.signatures import signature_of
 
 from .functions import function_of
 
-_CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
-_NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_LOADS: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
+_CALL_OPCODES: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_COROUTINE_OR_GENERATOR_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_LOAD_OPCODES: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
 
 
 def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
@@ -30,38 +30,38 @@ def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
         names = list(signature_of(function).parameters)
     except (TypeError, ValueError, NameError):  # The signature cannot be read.
         return False
-    return len(names) > 1 and _has_loose_call(code, names[1])
+    return len(names) > 1 and _has_unawaited_call(code, names[1])
 
 
 def drops_results(function: FunctionType) -> bool:
     """Return whether a function returns nothing but None, and raises no variable, which might hold a result."""
-    for step, following in pairwise(dis.get_instructions(function)):
-        if following.opname == "RAISE_VARARGS" and following.arg == 1 and step.opname.startswith(_LOADS):
+    for instruction, following in pairwise(dis.get_instructions(function)):
+        if following.opname == "RAISE_VARARGS" and following.arg == 1 and instruction.opname.startswith(_LOAD_OPCODES):
             return False
     return not may_return_a_value(function)
 
 
 def may_return_a_value(function: FunctionType) -> bool:
     """Return whether a `def` or `async def` function has a ``return`` with something other than None."""
-    return any(not is_none for is_none in _returns(function.__code__))
+    return any(not is_none for is_none in _returns_are_none(function.__code__))
 
 
 def returns_only_none(function: Callable[..., Any]) -> bool:
     """Return whether a plain `def` function returns, and never anything but None."""
     code = getattr(function_of(function), "__code__", None)
-    if not isinstance(code, CodeType) or code.co_flags & _NOT_PLAIN:
+    if not isinstance(code, CodeType) or code.co_flags & _COROUTINE_OR_GENERATOR_FLAGS:
         return False
-    return set(_returns(code)) == {True}
+    return set(_returns_are_none(code)) == {True}
 
 
-def _returns(code: CodeType) -> Iterator[bool]:
+def _returns_are_none(code: CodeType) -> Iterator[bool]:
     """Yield for each return whether it surely returns None."""
-    for step, following in pairwise(dis.get_instructions(code)):
+    for instruction, following in pairwise(dis.get_instructions(code)):
         if following.opname == "RETURN_CONST":
             yield following.argrepr == "None"
         elif following.opname == "RETURN_VALUE":
             # After a jump, the value may come from elsewhere, as in `return a if b else None`.
-            yield not following.is_jump_target and "_CONST" in step.opname and step.argrepr == "None"
+            yield not following.is_jump_target and "_CONST" in instruction.opname and instruction.argrepr == "None"
 
 
 def _async_code(function: Callable[..., Any]) -> CodeType | None:
@@ -72,29 +72,41 @@ def _async_code(function: Callable[..., Any]) -> CodeType | None:
 
 
 @lru_cache(maxsize=1024)
-def _has_loose_call(code: CodeType, name: str) -> bool:
+def _has_unawaited_call(code: CodeType, name: str) -> bool:
     """Return whether a call of the variable `name` is neither awaited nor passed on to another function."""
-    steps = list(dis.get_instructions(code))
-    awaits = [span_of(step) for step in steps if step.opname == "GET_AWAITABLE" and not step.arg]  # not `async with`
+    instructions = list(dis.get_instructions(code))
+    # Not `async with`.
+    await_spans = [
+        span_of(instruction)
+        for instruction in instructions
+        if instruction.opname == "GET_AWAITABLE" and not instruction.arg
+    ]
 
-    def is_awaited(step: dis.Instruction) -> bool:
-        start, end = span_of(step)
-        return any(first <= start and end <= last for first, last in awaits)
+    def is_awaited(instruction: dis.Instruction) -> bool:
+        start, end = span_of(instruction)
+        return any(first <= start and end <= last for first, last in await_spans)
 
-    loads = [step for step in steps if step.opname.startswith(_LOADS)]
-    starts = {span_of(step)[0] for step in loads if step.argval == name}
-    awaited_variables = [step.argval for step in loads if is_awaited(step)]
-    for step, following in pairwise(steps):
-        if step.opname not in _CALLS or span_of(step)[0] not in starts or is_awaited(step):
+    loads = [instruction for instruction in instructions if instruction.opname.startswith(_LOAD_OPCODES)]
+    name_positions = {span_of(instruction)[0] for instruction in loads if instruction.argval == name}
+    awaited_variables = [instruction.argval for instruction in loads if is_awaited(instruction)]
+    for instruction, following in pairwise(instructions):
+        if (
+            instruction.opname not in _CALL_OPCODES
+            or span_of(instruction)[0] not in name_positions
+            or is_awaited(instruction)
+        ):
             continue
-        is_passed_on = following.opname in ("PRECALL", *_CALLS)
+        is_passed_on = following.opname in ("PRECALL", *_CALL_OPCODES)
         is_awaited_later = following.opname.startswith("STORE_") and following.argval in awaited_variables
         if not is_passed_on and not is_awaited_later:
             return True
     return False
 
 
-def span_of(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+def span_of(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
     """Return the line and column where the source text of an instruction starts, and those where it ends."""
-    place = step.positions or dis.Positions()
-    return (place.lineno or 0, place.col_offset or 0), (place.end_lineno or 0, place.end_col_offset or 0)
+    positions = instruction.positions or dis.Positions()
+    return (positions.lineno or 0, positions.col_offset or 0), (
+        positions.end_lineno or 0,
+        positions.end_col_offset or 0,
+    )

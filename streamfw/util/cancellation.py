@@ -1,4 +1,4 @@
-"""Ending tasks that run until they are cancelled, and finishing work that must not be cancelled."""
+"""Cancels tasks reliably, and finishes work that a cancellation must not interrupt."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
-from .anyio_shield import Shield
+from .anyio_shield import AnyioShield
 
-__all__ = ["ended", "outwait", "to_its_end"]
+__all__ = ["ended", "to_its_end", "wait_despite_cancellation"]
 
 _T = TypeVar("_T")
 
-AGAIN: Final = 2.0  # seconds; our tasks need less to clean up
+RECANCEL_SECONDS: Final = 2.0  # until a task is cancelled again; our tasks need less to clean up
 
 
 async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = None) -> None:
@@ -23,36 +23,44 @@ async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = N
     would then run for ever.
     """
     loop = asyncio.get_running_loop()
-    end = None if timeout is None else loop.time() + timeout
-    left = {task for task in tasks if not task.done()}
-    again = [task for task in left if not task.cancelling()]  # the cancelled tasks clean up
-    while left and (end is None or loop.time() < end):
-        for task in again:
+    deadline = None if timeout is None else loop.time() + timeout
+    pending = {task for task in tasks if not task.done()}
+    # Tasks that are cancelled already get time to clean up.
+    to_cancel = [task for task in pending if not task.cancelling()]
+    while pending and (deadline is None or loop.time() < deadline):
+        for task in to_cancel:
             task.cancel()
-        _, left = await asyncio.wait(left, timeout=AGAIN if end is None else min(AGAIN, end - loop.time()))
-        again = list(left)
+        _, pending = await asyncio.wait(
+            pending, timeout=RECANCEL_SECONDS if deadline is None else min(RECANCEL_SECONDS, deadline - loop.time())
+        )
+        to_cancel = list(pending)
 
 
 async def to_its_end(step: Coroutine[Any, Any, _T]) -> _T:
-    """Await `step` until it ends, even if the calling task is cancelled meanwhile. Then raise that cancellation. Use it
-    for work that is limited in time and would leave something behind if interrupted."""
+    """Await `step` until it ends, even if the calling task is cancelled meanwhile. Then raise that cancellation.
+
+    Use it for work that is limited in time and would leave something behind if interrupted.
+    """
     task = asyncio.ensure_future(step)
-    cancellation = await outwait(task)
+    cancellation = await wait_despite_cancellation(task)
     if cancellation is not None and not task.exception():
         raise cancellation
     return task.result()
 
 
-async def outwait(
+async def wait_despite_cancellation(
     future: asyncio.Future[_T], on_cancel: Callable[[], object] = lambda: None
 ) -> asyncio.CancelledError | None:
-    """Wait until `future` is done, however often the calling task is cancelled. Return its first cancellation."""
+    """Wait until `future` is done, however often the calling task is cancelled. Return the first cancellation, or None.
+
+    `on_cancel` is called at each cancellation.
+    """
     try:
         if not future.done():
             await asyncio.wait({future})
     except asyncio.CancelledError as cancellation:
         on_cancel()
-        with Shield(is_up=True):
+        with AnyioShield(is_active=True):
             while not future.done():
                 try:
                     await asyncio.wait({future})

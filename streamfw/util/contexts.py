@@ -9,26 +9,32 @@ from typing import Any
 
 
 @types.coroutine
-def apart(call: Callable[[Any], Awaitable[Any]], argument: Any, context: Context) -> Generator[Any, Any, Any]:
-    """Call and await with each step in `context`. The task stays the same, so timeouts and cancellation work."""
+def await_in_context(
+    call: Callable[[Any], Awaitable[Any]], argument: Any, context: Context
+) -> Generator[Any, Any, Any]:
+    """Await ``call(argument)``, and run each step of its coroutine in `context`.
+
+    The task stays the same, so timeouts and cancellation work.
+    """
     run = context.run
     awaitable = run(call, argument)
-    coroutine: Any = awaitable if hasattr(awaitable, "send") else _awaiting(awaitable)
-    step = coroutine.send
+    # `streamfw.util.user_code` reads this variable from the frame, by its name.
+    coroutine: Any = awaitable if hasattr(awaitable, "send") else _as_coroutine(awaitable)
+    resume = coroutine.send
     value = None
     while True:
         try:
-            awaited = run(step, value)
+            awaited = run(resume, value)
         except StopIteration as stop:
             return stop.value
         try:
-            step = coroutine.send
+            resume = coroutine.send
             value = yield awaited
         except BaseException as error:  # cancellation, and GeneratorExit from close()
-            step = coroutine.throw
+            resume = coroutine.throw
             value = error
 
 
-async def _awaiting(awaitable: Awaitable[Any]) -> Any:
+async def _as_coroutine(awaitable: Awaitable[Any]) -> Any:
     """Return a coroutine for an awaitable, because middleware may return a task or a future."""
     return await awaitable

@@ -1,5 +1,7 @@
-"""Other forms in which users may give a name, a key, an id, a URL or a delay. Any other value is returned for the
-caller's check."""
+"""Converts the other forms in which users may give a name, a key, an id, a URL or a delay.
+
+Each function returns any other value unchanged, so that its caller can validate it.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +16,23 @@ import msgspec
 T = TypeVar("T")
 
 
-def member_value(value: T) -> T:
+def enum_value(value: T) -> T:
     """Return the value of an enum's member, unless the member is text itself."""
     if isinstance(value, Enum) and not isinstance(value, str):
         return cast(T, value.value)
     return value
 
 
-def set_values(options: object, *fields: str) -> None:
-    """Apply `member_value` to these fields of a frozen struct or dataclass, while it is created."""
+def unwrap_enum_fields(options: object, *fields: str) -> None:
+    """Apply `enum_value` to these fields of a frozen struct or dataclass, while it is created."""
     set_field = msgspec.structs.force_setattr if isinstance(options, msgspec.Struct) else object.__setattr__
     for field in fields:
-        set_field(cast(msgspec.Struct, options), field, member_value(getattr(options, field)))
+        set_field(cast(msgspec.Struct, options), field, enum_value(getattr(options, field)))
 
 
 def exact_text(value: T) -> T:
     """Return an enum's member, or a subclass of `str`, as a plain `str`."""
-    value = member_value(value)
+    value = enum_value(value)
     if isinstance(value, str):
         return cast(T, str.__str__(value))
     return value
@@ -43,8 +45,10 @@ def is_misformatted(value: object) -> bool:
 
 
 def name_text(value: T) -> T:
-    """Like `exact_text`, for a name. A member that is text stays as it is, because stored names and digests are made
-    of its `str` and its `repr`."""
+    """Like `exact_text`, for a name.
+
+    An enum's member that is text stays as it is, because stored names and digests are made of its `str` and its `repr`.
+    """
     if (isinstance(value, str) and isinstance(value, Enum)) or is_misformatted(value):
         return value
     return exact_text(value)
@@ -61,7 +65,7 @@ def secret_text(value: T) -> T:
     """Return the content of pydantic's `SecretStr`. Use it only for URLs and passwords, which no message shows."""
     if callable(reveal := getattr(value, "get_secret_value", None)):
         return cast(T, reveal())
-    return member_value(value)
+    return enum_value(value)
 
 
 def url_text(value: T) -> T:
@@ -76,7 +80,7 @@ def id_text(value: T | int | UUID) -> T | str:
     """Return a whole number, a UUID or the member of an enum as text. True and False are no ids."""
     if type(value) is str:  # saves calls
         return value
-    value = member_value(value)
+    value = enum_value(value)
     if isinstance(value, bool):
         return value  # type: ignore[return-value]
     if isinstance(value, int):

@@ -12,7 +12,10 @@ T = TypeVar("T")
 
 
 def in_daemon_thread(function: Callable[[], T]) -> Future[T]:
-    """Start `function`. In the loop's executor, it would hold up name lookups and the end of the process."""
+    """Start `function` in a daemon thread, and return a future of its result.
+
+    In the loop's executor, it would delay DNS look-ups and the end of the process.
+    """
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 

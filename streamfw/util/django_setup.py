@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from pkgutil import resolve_name
 
 __all__ = [
-    "BACKEND",
-    "VARIABLE",
+    "SETTINGS_VARIABLE",
+    "TASK_BACKEND",
     "has_admin_of_tasks",
     "has_django_application",
     "has_tasks",
@@ -18,14 +18,16 @@ __all__ = [
     "task_aliases",
 ]
 
-VARIABLE = "DJANGO_SETTINGS_MODULE"
-BACKEND = "streamfw.integrations.django.tasks.Backend"
+SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
+TASK_BACKEND = "streamfw.integrations.django.tasks.Backend"
 
 
 def set_up_django() -> None:
-    """Load the models of the Django project that the environment names, if there is one and nobody has done it. Raises
-    what Django raises."""
-    if os.environ.get(VARIABLE) and importlib.util.find_spec("django") is not None:
+    """Load the models of the Django project that the environment names, if there is one and they are not loaded yet.
+
+    Raises what Django raises.
+    """
+    if os.environ.get(SETTINGS_VARIABLE) and importlib.util.find_spec("django") is not None:
         import django
         from django.apps import apps
 
@@ -55,14 +57,19 @@ def task_aliases() -> list[str]:
     aliases = getattr(settings, "TASKS", None)
     if not isinstance(aliases, Mapping):
         return []
-    return [name for name, one in aliases.items() if isinstance(one, Mapping) and _is_ours(one.get("BACKEND"))]
+    return [
+        name
+        for name, options in aliases.items()
+        if isinstance(options, Mapping) and _is_our_backend(options.get("BACKEND"))
+    ]
 
 
-def _is_ours(backend: object) -> bool:
-    if backend == BACKEND:  # without an import, which fails if Django lacks the task API
+def _is_our_backend(backend: object) -> bool:
+    """Return whether this dotted path names our task backend, or a class that derives from one in its package."""
+    if backend == TASK_BACKEND:  # without an import, which fails if Django lacks the task API
         return True
     try:
         classes = resolve_name(str(backend)).__mro__
     except (ImportError, AttributeError, ValueError):  # Django reports it
         return False
-    return any(one.__module__.startswith(BACKEND.removesuffix("Backend")) for one in classes)
+    return any(cls.__module__.startswith(TASK_BACKEND.removesuffix("Backend")) for cls in classes)

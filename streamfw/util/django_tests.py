@@ -7,13 +7,19 @@ from pathlib import PurePath
 
 
 class PytestDjango:
-    """Our pytest plugin sets `loaded`, because pytest-django sets up its environment only after the collection."""
+    """Whether pytest-django is loaded.
+
+    Our pytest plugin sets `loaded`, because pytest-django sets up its test environment only after the collection.
+    """
 
     loaded = False
 
 
-def tests_are_started() -> bool:
-    """Return whether pytest-django or Django's command runs. ``AppConfig.ready`` comes before their environment."""
+def is_django_test_process() -> bool:
+    """Return whether pytest-django or Django's ``test`` command runs.
+
+    This also works in ``AppConfig.ready``, which is called before they set up their test environment.
+    """
     return PytestDjango.loaded or (sys.argv[1:2] == ["test"] and _is_django_command())
 
 

@@ -17,4 +17,5 @@ def zone_other_than_utc() -> str | None:
         zone = ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         return None
+    # January and July, for summer time on both hemispheres.
     return name if any(datetime(year, month, 1, tzinfo=zone).utcoffset() for month in (1, 7)) else None

@@ -13,35 +13,37 @@ import threading
 from collections.abc import Iterable
 from functools import cache
 
-_numbers: set[signal.Signals] = set()
-_forking = threading.local()
+_signals_to_reset: set[signal.Signals] = set()
+_fork_state = threading.local()  # `mask`: the signal mask of the forking thread before the fork
 
 
 def reset_in_forks(numbers: Iterable[signal.Signals]) -> None:
     """Reset these signals in each child that is forked from now on. Replaces those of an earlier call."""
-    _numbers.clear()
-    _numbers.update(numbers)
-    _register()
+    _signals_to_reset.clear()
+    _signals_to_reset.update(numbers)
+    _register_fork_hooks()
 
 
 @cache
-def _register() -> None:
+def _register_fork_hooks() -> None:
     if hasattr(os, "register_at_fork"):  # not on Windows
-        os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_reset)
+        os.register_at_fork(
+            before=_block_signals, after_in_parent=_restore_signal_mask, after_in_child=_reset_signals_in_child
+        )
 
 
-def _block() -> None:
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _numbers)
+def _block_signals() -> None:
+    _fork_state.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _signals_to_reset)
 
 
-def _unblock() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+def _restore_signal_mask() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _fork_state.mask)
 
 
-def _reset() -> None:
-    if _numbers:
+def _reset_signals_in_child() -> None:
+    if _signals_to_reset:
         signal.set_wakeup_fd(-1)
-    while _numbers:
-        number = _numbers.pop()
+    while _signals_to_reset:
+        number = _signals_to_reset.pop()
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-    _unblock()
+    _restore_signal_mask()

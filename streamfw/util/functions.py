@@ -8,14 +8,14 @@ import os
 from collections.abc import Callable
 from typing import Any, Final, Literal, TypeAlias
 
-__all__ = ["ATTRIBUTE", "Place", "RunIn", "function_of", "is_async", "location_of", "name_of", "place_of"]
+__all__ = ["ATTRIBUTE", "RunIn", "RunLocation", "function_of", "is_async", "location_of", "name_of", "run_location_of"]
 
 ATTRIBUTE: Final = "__streamfw_subscriptions__"
 """The attribute in which `@subscriber` stores its declarations on a handler."""
 
 RunIn: TypeAlias = Literal["thread", "process"]
 
-Place: TypeAlias = Literal["loop", "thread", "process"]
+RunLocation: TypeAlias = Literal["loop", "thread", "process"]
 
 
 def is_async(handler: Callable[..., Any]) -> bool:
@@ -47,7 +47,7 @@ def location_of(handler: Callable[..., Any]) -> str:
         return ""
 
 
-def place_of(handler: Callable[..., Any], run_in: object) -> Place:
+def run_location_of(handler: Callable[..., Any], run_in: object) -> RunLocation:
     """Return where `handler` runs, also for a declaration with mistakes."""
     if is_async(handler):
         return "loop"

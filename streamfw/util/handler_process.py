@@ -1,4 +1,4 @@
-"""What code may need to know if it runs in a child process for handlers.
+"""The state of a child process that runs handlers with ``run_in="process"``.
 
 The child changes these variables. So read them through this module, and do not import their values.
 """
@@ -13,10 +13,10 @@ IN_CHILD = False
 """True in a child process. A child imports the app's modules, but must not run the app."""
 HANDLERS: list[object] = []
 """The handlers that this child process runs."""
-WORK: ContextVar[tuple[str, list[str]] | None] = ContextVar("streamfw_work", default=None)
+CURRENT_CALL: ContextVar[tuple[str, list[str]] | None] = ContextVar("streamfw_work", default=None)
 """The subscriber and the message ids of the handler call that this child process runs now. A thread that an earlier
 call has started does not see them."""
-PARENT: Callable[..., Any] | None = None
+CALL_PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 
 ``PARENT(function, *arguments)`` returns the result of ``await function(app, *arguments)`` in the parent. That call runs

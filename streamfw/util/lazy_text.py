@@ -20,7 +20,7 @@ def is_lazy_text(value: object) -> bool:
     return functional is not None and isinstance(value, functional.Promise) and hasattr(value, "casefold")
 
 
-def text_of(value: object) -> str:
+def translate_lazy_text(value: object) -> str:
     """Return a lazy text in the active language, as a plain `str`. Raises `TypeError` for any other value."""
     if not is_lazy_text(value):
         raise TypeError(f"a {type(value).__name__} has no encoding")
@@ -46,7 +46,7 @@ async def in_language(language: str, work: Coroutine[Any, Any, T]) -> T:
         return await work
 
 
-def with_this_language(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+def with_active_language(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
     """Prepare `work` for another thread. Newer versions of asgiref hide the active language from other threads, even
     in a copy of the context."""
     language = chosen_language()

@@ -7,8 +7,11 @@ import threading
 
 
 class SetupLock:
-    """A reentrant lock: ``with lock.here():``. A forked child has its own, because the thread that held the parent's
-    does not exist there. It is made at first use, so after gevent's patch."""
+    """A reentrant lock for each process. Use it as ``with lock.here():``.
+
+    A forked child has its own, because the thread that held the parent's does not exist there. The lock is created at
+    its first use, and so after gevent has patched `threading`.
+    """
 
     def __init__(self) -> None:
         self._by_process: dict[int, threading.RLock] = {}

@@ -12,7 +12,7 @@ def near(word: str, words: Iterable[str]) -> str:
     If none is close, return a text that lists them all.
     """
     words = list(words)
-    close = difflib.get_close_matches(str(word), words, n=1)
-    if close:
-        return f"; did you mean {close[0]!r}?"
+    matches = difflib.get_close_matches(str(word), words, n=1)
+    if matches:
+        return f"; did you mean {matches[0]!r}?"
     return f"; known are {', '.join(words)}" if words else ""

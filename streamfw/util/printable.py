@@ -10,10 +10,10 @@ __all__ = ["error_text", "one_line", "printable", "quoted_lines"]
 
 def printable(text: str, keep: str = "\n\t") -> str:
     """Return `text` with control characters and lone surrogates as Python escapes, except those in `keep`."""
-    rest = text
+    unkept = text
     for kept in keep:
-        rest = rest.replace(kept, "")
-    if rest.isprintable():
+        unkept = unkept.replace(kept, "")
+    if unkept.isprintable():
         return text
     return "".join(char if char.isprintable() or char in keep else repr(char)[1:-1] for char in text)
 
@@ -22,12 +22,12 @@ def error_text(error: BaseException) -> str:
     """Return the text of an error. That of a group also names its first causes."""
     if not isinstance(error, BaseExceptionGroup):
         return str(error)
-    causes = "; ".join(f"{type(one).__name__}: {error_text(one)}" for one in error.exceptions[:3])
+    causes = "; ".join(f"{type(cause).__name__}: {error_text(cause)}" for cause in error.exceptions[:3])
     return f"{error}: {causes}"
 
 
 def one_line(text: str) -> str:
-    """Return the same without newlines and tabs, for a value inside a line."""
+    """Like `printable`, but escape newlines and tabs too, for a value inside a line."""
     return printable(text, keep="")
 
 

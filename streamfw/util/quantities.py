@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def age(seconds: float) -> str:
-    """Format seconds with two digits."""
+    """Format seconds in at most two units, as in ``3 min 20 s``. Zero gives a dash."""
     if not seconds:
         return "-"
     if seconds < 60:
@@ -20,7 +20,7 @@ def age(seconds: float) -> str:
 
 
 def number(value: int | None) -> str:
-    """Format a count. Nothing for an unknown one."""
+    """Format a count. None gives an empty text."""
     return "" if value is None else f"{value:,}"
 
 
@@ -29,19 +29,19 @@ def counted(count: int, what: str) -> str:
     return f"{count:,} {what}{'' if count == 1 else 's'}"
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Format a number of bytes in a unit that fits it."""
     if count < 1024:
         return counted(count, "byte")
-    return f"{number(count // 1024)} KiB" if count < 10 * 1024**2 else mebibytes(count)
+    return f"{number(count // 1024)} KiB" if count < 10 * 1024**2 else format_mebibytes(count)
 
 
-def mebibytes(count: int | None) -> str:
-    """Format a number of bytes. Nothing for an unknown one."""
+def format_mebibytes(count: int | None) -> str:
+    """Format a number of bytes in MiB. None gives an empty text."""
     return "" if count is None else f"{number(count // 1024**2)} MiB"
 
 
-def first_few(texts: Sequence[str], separator: str = ", ", most: int = 8) -> str:
+def join_first_few(texts: Sequence[str], separator: str = ", ", limit: int = 8) -> str:
     """Join the first texts, and count the others."""
-    others = [f"and {len(texts) - most:,} more"] if texts[most:] else []
-    return separator.join([*texts[:most], *others])
+    others = [f"and {len(texts) - limit:,} more"] if texts[limit:] else []
+    return separator.join([*texts[:limit], *others])

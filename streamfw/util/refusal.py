@@ -7,10 +7,10 @@ from typing import NoReturn
 
 
 class _WrongUse(TypeError, AttributeError):
-    """A `TypeError` like Python's own. As an `AttributeError`, it makes `hasattr` answer False."""
+    """A `TypeError` like Python's own. As an `AttributeError`, it makes `hasattr` return False."""
 
 
-class Refusal:
+class UnsupportedMethod:
     """Takes the place of a method that a class does not support: ``__enter__ = Refusal("..")``.
 
     Assign it under ``if not TYPE_CHECKING:``, so that type checkers still report the wrong use. If a subclass
@@ -25,6 +25,10 @@ class Refusal:
         self._name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> object:
+        """Return a mixin's method if there is one.
+
+        Otherwise raise on an instance, and return this object on the class.
+        """
         later_classes = super(self._owner, owner if instance is None else instance)
         with suppress(AttributeError):
             return getattr(later_classes, self._name)
@@ -33,5 +37,5 @@ class Refusal:
         return self
 
     def __call__(self, *arguments: object) -> NoReturn:
-        """`ExitStack` takes the method from the class, and then calls it."""
+        """Raise the error. `ExitStack` takes the method from the class, and then calls it."""
         raise _WrongUse(self._text)

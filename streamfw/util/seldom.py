@@ -1,4 +1,4 @@
-"""Keeps the log lines about a repeated event few."""
+"""Limits the number of log lines about a repeated event."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ from collections.abc import Hashable
 from time import monotonic
 from typing import Final
 
-_QUIET: Final = 60.0  # seconds between two lines about one kind of event
-_MOST_KINDS: Final = 100
+_QUIET_SECONDS: Final = 60.0  # between two lines about one kind of event
+_MAX_KINDS: Final = 100
 
 
-class Seldom:
+class LogThrottle:
     """Allows a line for the first event of each kind, and then one per minute. Thread-safe.
 
-    While `_MOST_KINDS` kinds have had a line within a minute, all further kinds count as one.
+    While `_MAX_KINDS` kinds have had a line within a minute, all further kinds count as one.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._quiet_until: dict[Hashable, float] = {}
-        self._unlogged: dict[Hashable, int] = {}
+        self._quiet_until: dict[Hashable, float] = {}  # by kind; times of `monotonic`
+        self._unlogged: dict[Hashable, int] = {}  # by kind: the events since its last line
 
-    def note(self, kind: Hashable, count: int = 1) -> str | None:
-        """Count events. Return None if they get no line, or else the words with which their line ends."""
+    def record(self, kind: Hashable, count: int = 1) -> str | None:
+        """Count events of one kind. Return None if they must not be logged, or else the suffix for their log line."""
         now = monotonic()
         with self._lock:
-            if kind not in self._quiet_until and len(self._quiet_until) >= _MOST_KINDS:
-                self._quiet_until = {one: until for one, until in self._quiet_until.items() if now < until}
-                self._unlogged = {one: number for one, number in self._unlogged.items() if one in self._quiet_until}
-                if len(self._quiet_until) >= _MOST_KINDS:
+            if kind not in self._quiet_until and len(self._quiet_until) >= _MAX_KINDS:
+                self._quiet_until = {key: until for key, until in self._quiet_until.items() if now < until}
+                self._unlogged = {key: number for key, number in self._unlogged.items() if key in self._quiet_until}
+                if len(self._quiet_until) >= _MAX_KINDS:
                     kind = None
             if now < self._quiet_until.get(kind, now):
                 self._unlogged[kind] = self._unlogged.get(kind, 0) + count
                 return None
-            self._quiet_until[kind] = now + _QUIET
+            self._quiet_until[kind] = now + _QUIET_SECONDS
             unlogged = self._unlogged.pop(kind, 0)
         if unlogged:
             return f"({unlogged} more since the last such line)"

@@ -31,7 +31,7 @@ def hints_of(function: Callable[..., object]) -> dict[str, Any]:
     return typing.get_type_hints(function, include_extras=True)
 
 
-def undefined_in(hint: object, function: Callable[..., object]) -> str | None:
+def undefined_name_in(hint: object, function: Callable[..., object]) -> str | None:
     """Return the first name in an annotation of `function` that `hints_of` could not evaluate, or None."""
     if sys.version_info >= (3, 14) and isinstance(hint, typing.ForwardRef):
         names = None if hint.__forward_module__ else getattr(inspect.unwrap(function), "__globals__", None)
@@ -40,6 +40,6 @@ def undefined_in(hint: object, function: Callable[..., object]) -> str | None:
         except Exception as error:  # Evaluating may raise anything.
             return error.name if isinstance(error, NameError) and error.name else hint.__forward_arg__
     for part in typing.get_args(hint):
-        if (undefined := undefined_in(part, function)) is not None:
+        if (undefined := undefined_name_in(part, function)) is not None:
             return undefined
     return None

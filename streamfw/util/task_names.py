@@ -10,11 +10,11 @@ import json
 import re
 from typing import Final
 
-FIRINGS: Final = "schedule.tasks."  # begins the name of a periodic task's firings, whose result is the id of a task
-HEAD: Final = 512  # bytes of a body that suffice for these functions. MySQL has them in an index.
-_KEY: Final = 255  # bytes of a name that are in an index
+FIRINGS_PREFIX: Final = "schedule.tasks."  # of the name of a periodic task's firings, whose result is the id of a task
+HEAD_BYTES: Final = 512  # This much of a body suffices for these functions. MySQL has it in an index.
+_INDEX_KEY_BYTES: Final = 255  # of a task's name
 _BEFORE_NAME: Final = b'{"task":"'
-_START: Final = re.compile(rb'\{"task":"([^"]{1,490})","args":\[')
+_BODY_START: Final = re.compile(rb'\{"task":"([^"]{1,490})","args":\[')
 
 
 def is_task_queue(name: str) -> bool:
@@ -22,9 +22,12 @@ def is_task_queue(name: str) -> bool:
     return name.startswith("tasks.") and name.count(".") > 1
 
 
-def task_in(name: str, body: object) -> str | None:
-    """Return the task that a message calls, or None. `body` may be only its start. The result is users' text."""
-    if not is_task_queue(name) or not isinstance(body, bytes) or (start := _START.match(body)) is None:
+def task_name_in(name: str, body: object) -> str | None:
+    """Return the task that a message calls, or None.
+
+    `body` may be only its start. The result comes from users, so it may be any text.
+    """
+    if not is_task_queue(name) or not isinstance(body, bytes) or (start := _BODY_START.match(body)) is None:
         return None
     try:
         return str(json.loads(b'"%b"' % start[1]))
@@ -33,13 +36,16 @@ def task_in(name: str, body: object) -> str | None:
 
 
 def arguments_in(head: bytes) -> bytes:
-    """Return the arguments in the start of a task's body: as in a call, or as they are stored if they are cut."""
+    """Return the arguments in the start of a task's body, formatted as in a call.
+
+    If the body is cut off or cannot be read, return them as they are stored.
+    """
     try:
         call = json.loads(head)
         parts = [json.dumps(value, ensure_ascii=False) for value in call["args"]]
         parts += [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in call["kwargs"].items()]
     except (ValueError, LookupError, AttributeError, TypeError, RecursionError):
-        return _START.sub(b"", head, count=1).removeprefix(b'],"kwargs":')
+        return _BODY_START.sub(b"", head, count=1).removeprefix(b'],"kwargs":')
     return ", ".join(parts).encode(errors="backslashreplace")
 
 
@@ -47,10 +53,10 @@ def index_key(body: bytes) -> bytes | None:
     """Return what the stores' index has for the body of a task, as their migrations compute it."""
     if not body.startswith(_BEFORE_NAME):
         return None
-    return body[len(_BEFORE_NAME) : len(_BEFORE_NAME) + _KEY].partition(b'"')[0]
+    return body[len(_BEFORE_NAME) : len(_BEFORE_NAME) + _INDEX_KEY_BYTES].partition(b'"')[0]
 
 
 def index_keys(task: str) -> list[bytes]:
     """Return the keys under which a task may be indexed. Earlier releases escape what is not ASCII."""
     spellings = {json.dumps(task, ensure_ascii=escapes)[1:-1] for escapes in (False, True)}
-    return sorted({one.encode(errors="backslashreplace")[:_KEY] for one in spellings})
+    return sorted({spelling.encode(errors="backslashreplace")[:_INDEX_KEY_BYTES] for spelling in spellings})

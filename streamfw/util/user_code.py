@@ -10,23 +10,38 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Final
 
-from .contexts import apart
+from .contexts import await_in_context
 
 WAITING_CALLER: Final[ContextVar[FrameType | None]] = ContextVar("streamfw_waiting_caller", default=None)
 """The frame of a thread that waits for this call in an event loop."""
 _ORMS: Final = {"sqlalchemy", "sqlmodel", "advanced_alchemy", "flask_sqlalchemy", "django", "django_tasks"}
-_BETWEEN: Final = {"asgiref", "anyio", "dishka", "fast_depends", "opentelemetry", "sentry_sdk", "wrapt", "uvloop"}
+_INTERMEDIARIES: Final = {
+    "asgiref",
+    "anyio",
+    "dishka",
+    "fast_depends",
+    "opentelemetry",
+    "sentry_sdk",
+    "wrapt",
+    "uvloop",
+}
 _DRIVERS: Final = {"aiosqlite", "asyncpg", "psycopg", "asyncmy", "aiomysql"}
-_LIBRARIES: Final = frozenset({*_ORMS, *_DRIVERS, *_BETWEEN, *sys.stdlib_module_names, "streamfw", ""})
+_LIBRARIES: Final = frozenset({*_ORMS, *_DRIVERS, *_INTERMEDIARIES, *sys.stdlib_module_names, "streamfw", ""})
 
 
-def user_place(task: asyncio.Task[object] | None = None) -> str | None:
-    """Return ``file:line`` of the innermost caller that is no library. If a library has started the calling task or
-    thread, return the line at which `task` waits."""
-    for frames in (_stack(inspect.currentframe()), _stack(_below_greenlet()), _stack(WAITING_CALLER.get())):
-        if (place := _first_of_user(frames)) is not None:
-            return place
-    return None if task is None else _first_of_user(reversed(list(_awaited_by(task))))
+def user_code_location(task: asyncio.Task[object] | None = None) -> str | None:
+    """Return ``file:line`` of the innermost caller that is no library.
+
+    If a library has started the calling task or thread, return the line at which `task` waits.
+    """
+    for frames in (
+        _walk_stack(inspect.currentframe()),
+        _walk_stack(_parent_greenlet_frame()),
+        _walk_stack(WAITING_CALLER.get()),
+    ):
+        if (location := _first_user_location(frames)) is not None:
+            return location
+    return None if task is None else _first_user_location(reversed(list(_awaiting_frames(task))))
 
 
 def is_library(module: str) -> bool:
@@ -35,32 +50,36 @@ def is_library(module: str) -> bool:
     return package in _LIBRARIES or package.startswith("streamfw_")
 
 
-def _first_of_user(frames: Iterable[FrameType]) -> str | None:
+def _first_user_location(frames: Iterable[FrameType]) -> str | None:
     for frame in frames:
         if not is_library(frame.f_globals.get("__name__", "")):
             return f"{frame.f_code.co_filename}:{frame.f_lineno}"
     return None
 
 
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
     """Yield a frame and its callers, without the code that runs the event loop."""
     while frame is not None and frame.f_globals.get("__name__") not in ("asyncio.events", "asyncio.runners"):
         yield frame
         frame = frame.f_back
 
 
-def _below_greenlet() -> FrameType | None:
-    """SQLAlchemy runs the work of an async session in a greenlet, which has a stack of its own."""
+def _parent_greenlet_frame() -> FrameType | None:
+    """Return the frame at which the parent of the current greenlet waits, or None.
+
+    SQLAlchemy runs the work of an async session in a greenlet, which has a stack of its own.
+    """
     if "greenlet" not in sys.modules:
         return None
     return getattr(sys.modules["greenlet"].getcurrent().parent, "gr_frame", None)
 
 
-def _awaited_by(task: asyncio.Task[object]) -> Iterator[FrameType]:
-    step: object = task.get_coro()
-    while (frame := getattr(step, "cr_frame", None) or getattr(step, "gi_frame", None)) is not None:
+def _awaiting_frames(task: asyncio.Task[object]) -> Iterator[FrameType]:
+    """Yield the frames of the coroutines in which a task waits, the outermost first."""
+    awaitable: object = task.get_coro()
+    while (frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "gi_frame", None)) is not None:
         yield frame
-        if frame.f_code is apart.__code__:
-            step = frame.f_locals.get("coroutine")
+        if frame.f_code is await_in_context.__code__:
+            awaitable = frame.f_locals.get("coroutine")
         else:
-            step = getattr(step, "cr_await", None) or getattr(step, "gi_yieldfrom", None)
+            awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "gi_yieldfrom", None)

@@ -1,4 +1,4 @@
-"""Runs coroutines for code that blocks, also under gevent.
+"""Runs coroutines for synchronous callers, also under gevent.
 
 asyncio knows one running loop per thread of the system, and gevent's threads are greenlets in one of those. A loop in a
 greenlet would seem to run in all others, where Django and `asyncio.run` then refuse to work. So no loop ever runs in
@@ -14,36 +14,38 @@ from collections.abc import Callable, Coroutine
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
 
-from .lazy_text import with_this_language
+from .lazy_text import with_active_language
 
 T = TypeVar("T")
 TEST_LOOPS: Final[dict[asyncio.AbstractEventLoop, Callable[..., Any]]] = {}
-"""The loops of blocking tests, each with its own `run_in`, in which the test's thread works for its app."""
+"""The loops of blocking tests, each with its own `run_in_loop`, which lets the test's thread work for its app while it
+waits.
+"""
 
 
-def _has_greenlets() -> bool:
+def _is_gevent_patched() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def start_thread(main: Callable[[], None]) -> None:
     """Run `main` in a thread of the system, which does not keep the process from ending."""
-    if _has_greenlets():
+    if _is_gevent_patched():
         sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(main, ())
     else:
         threading.Thread(target=main, name="streamfw", daemon=True).start()
 
 
-def run_in(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run `work` in the loop of another thread, with a copy of this context. Return its result."""
-    work = with_this_language(work)
-    if TEST_LOOPS and (tests := list(TEST_LOOPS.values())):  # the loop of another app may lead to the test's
-        return cast(T, TEST_LOOPS.get(loop, tests[-1])(loop, work))
-    if not _has_greenlets():
+    work = with_active_language(work)
+    if TEST_LOOPS and (test_runners := list(TEST_LOOPS.values())):  # the loop of another app may lead to the test's
+        return cast(T, TEST_LOOPS.get(loop, test_runners[-1])(loop, work))
+    if not _is_gevent_patched():
         return asyncio.run_coroutine_threadsafe(work, loop).result()
     # Only a watcher wakes a greenlet from another thread, and keeps its hub from giving up meanwhile.
     watcher = import_module("gevent").get_hub().loop.async_()
-    ended = import_module("gevent.event").Event()
+    done = import_module("gevent.event").Event()
     tasks: list[asyncio.Task[T]] = []
 
     def start() -> None:
@@ -52,34 +54,37 @@ def run_in(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
 
     def wake() -> None:
         watcher.close()
-        ended.set()
+        done.set()
 
     watcher.start(wake)
     loop.call_soon_threadsafe(start)
-    ended.wait()
+    done.wait()
     return tasks[0].result()
 
 
-def run_here(work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
-    """Run `work` in the calling thread, because it uses the caller's connection. It has no event loop under gevent, or
-    without `needs_loop`: a new loop costs as much as a statement."""
-    if needs_loop and not _has_greenlets():
+def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
+    """Run `work` in the calling thread, because it uses the caller's connection.
+
+    Under gevent, or without `needs_loop`, the coroutine is driven without an event loop. A new loop costs as much as a
+    statement.
+    """
+    if needs_loop and not _is_gevent_patched():
         return asyncio.run(work)
     try:
         while True:
             work.send(None)
-    except StopIteration as end:
-        return cast(T, end.value)
+    except StopIteration as stop:
+        return cast(T, stop.value)
     except RuntimeError as error:
         if "no running event loop" in str(error):
             error.add_note("under gevent, publish middleware cannot wait for asyncio in a publish with using=")
         raise
 
 
-async def with_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Await a part of the work of `run_here` that needs an event loop."""
+async def await_with_loop(work: Coroutine[Any, Any, T]) -> T:
+    """Await a part of the work of `run_in_this_thread` that needs an event loop."""
     if asyncio._get_running_loop() is not None:
         return await work
-    if not _has_greenlets():
+    if not _is_gevent_patched():
         return asyncio.run(work)
     return cast(T, import_module("gevent").get_hub().threadpool.apply(asyncio.run, (work,)))

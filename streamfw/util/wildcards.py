@@ -15,17 +15,17 @@ _WILDCARD: Final = re.compile(
     """,
     re.VERBOSE,
 )
-_PART_OF_EXPRESSION: Final = re.compile(r"^\^|\\[.dw]|\[\w-\w|\(.*\|")
+_REGEX_SYNTAX: Final = re.compile(r"^\^|\\[.dw]|\[\w-\w|\(.*\|")
 
 
 def looks_like_pattern(name: str) -> bool:
     """Return whether `name` has a wildcard or a part of a regular expression."""
-    return bool(_WILDCARD.search(name) or _PART_OF_EXPRESSION.search(name))
+    return bool(_WILDCARD.search(name) or _REGEX_SYNTAX.search(name))
 
 
 def would_match(pattern: str, name: str) -> bool:
     """Return whether `pattern` looks like a pattern, and `name` would fit it. Each wildcard stands for any text."""
-    if _PART_OF_EXPRESSION.search(pattern):
+    if _REGEX_SYNTAX.search(pattern):
         try:
             return re.match(pattern, name) is not None
         except re.error:

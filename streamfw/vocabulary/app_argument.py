@@ -1,11 +1,14 @@
-"""Recognises an object that was given in the place of the `App`."""
+"""Checks the argument of integrations that take an `App`, to catch another object that is given instead."""
 
 from __future__ import annotations
 
 
-def require_app(given: object, taker: str, remedy: str) -> None:
-    """Raise `TypeError` if `taker` cannot use `given` as its app. A mock or a proxy of an app passes."""
-    if isinstance(given, type):
-        raise TypeError(f"{taker}() takes the streamfw App, not the class {given.__name__}: {remedy}")
-    if not hasattr(given, "running") and not hasattr(given, "health"):
-        raise TypeError(f"{taker}() takes the streamfw App, not {type(given).__name__}: {remedy}")
+def require_app(argument: object, function_name: str, remedy: str) -> None:
+    """Raise `TypeError` if the function `function_name` cannot use `argument` as its app.
+
+    A mock or a proxy of an app passes.
+    """
+    if isinstance(argument, type):
+        raise TypeError(f"{function_name}() takes the streamfw App, not the class {argument.__name__}: {remedy}")
+    if not hasattr(argument, "running") and not hasattr(argument, "health"):
+        raise TypeError(f"{function_name}() takes the streamfw App, not {type(argument).__name__}: {remedy}")

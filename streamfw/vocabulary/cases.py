@@ -11,6 +11,7 @@ from streamfw.outcome import Outcome
 
 from .parameters import Header
 
+# Where a message has its type: in a header, in a field with this name, or in the result of a function.
 By: TypeAlias = Header | str | Callable[[Message], object]
 OTHERWISE: Final = "otherwise"
 """The name of the case for all other types."""

@@ -13,8 +13,8 @@ from streamfw.broker import Order
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit
 from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
-from streamfw.util.advice import no_seconds
-from streamfw.util.conversions import exact_text, member_value, name_text
+from streamfw.util.advice import not_seconds_error
+from streamfw.util.conversions import enum_value, exact_text, name_text
 from streamfw.util.functions import ATTRIBUTE, RunIn, name_of
 
 from .cases import Case, Cases
@@ -23,8 +23,8 @@ from .template import Template
 
 __all__ = [
     "ATTRIBUTE",
+    "COMMAND_HANDLERS",
     "MARKED",
-    "OF_COMMANDS",
     "Batch",
     "CaseOptions",
     "Declaration",
@@ -32,9 +32,9 @@ __all__ = [
     "SubscriberOptions",
     "declarations",
     "declare",
-    "note_marked",
-    "refuse_bare_mark",
-    "refuse_more_sources",
+    "record_marked_handler",
+    "refuse_bare_decorator",
+    "refuse_extra_sources",
     "source_name",
     "subscriber",
 ]
@@ -43,7 +43,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_DEAD_LETTER: Final = "<name>.dead"
 MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
 """The functions that are marked as handlers in this process."""
-OF_COMMANDS: Final[WeakSet[Callable[..., object]]] = WeakSet()
+COMMAND_HANDLERS: Final[WeakSet[Callable[..., object]]] = WeakSet()
 """The handlers that a command such as ``streamfw capture`` has made."""
 
 
@@ -66,7 +66,7 @@ class Batch(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not hasattr(self.wait, "__float__"):
-            raise no_seconds("Batch(wait=..)", self.wait)
+            raise not_seconds_error("Batch(wait=..)", self.wait)
         if self.size < 1 or self.wait < 0:
             raise ValueError(f"{self!r}: size is at least 1, wait zero or more seconds")
 
@@ -83,22 +83,24 @@ class SharedCommit(msgspec.Struct, frozen=True):
     within: float = 0.1
 
     def __post_init__(self) -> None:
-        whole = type(self.count) is int and self.count >= 1
-        if not (whole and type(self.within) in (int, float) and 0 < self.within < 10**9):
+        is_count_valid = type(self.count) is int and self.count >= 1
+        if not (is_count_valid and type(self.within) in (int, float) and 0 < self.within < 10**9):
             raise ValueError(f"{self!r}: count is a whole number from 1, within a number of seconds above zero")
 
 
 class Declaration(msgspec.Struct, kw_only=True):
     """The options of one `@subscriber`. Everything is checked at build, so that all mistakes are reported together.
 
-    `schedule`: for periodic work, when it is due, in words. `publishes_on`: the broker of its publishers, if the build
-    has moved it to the store. `transactional` stays as the code has it; see `plan_transaction` for its result.
+    `subscriber` describes the options. The other fields:
+    - `schedule`: for periodic work, when it is due, in words.
+    - `publishes_on`: the broker of its publishers, if the build has moved the subscriber to the store.
+    - `unknown`: options that do not exist, which the build reports.
+    - `switch`: set for a `Switch`, whose `handler` only gives it a name and a line. See `per_handler` for `case`.
+    - `letters_of`: set in the declaration that the build makes for the function in ``on_dead_letter=``. It is the
+      subscriber whose dead letters that function gets.
+    - `template`: the build moves a `Template` from `source` to here, and leaves its text as the source.
 
-    For the function in ``on_dead_letter=``, the build makes a declaration whose `letters_of` is the subscriber.
-
-    For a `Switch`, `switch` is set, and `handler` only gives it a name and a line. See `per_handler`.
-
-    The build moves a `Template` from `source` to `template`, and leaves its text as the source.
+    `transactional` stays as the code has it; see `plan_transaction` for its result.
     """
 
     handler: Callable[..., Any]
@@ -144,11 +146,11 @@ class Declaration(msgspec.Struct, kw_only=True):
         """Return a declaration for each function that gets its messages: itself, or one per `case` of a switch."""
         if self.switch is None:
             return [self]
-        found: list[Declaration] = []
+        per_case: list[Declaration] = []
         for case in self.switch.cases:
-            own = {name: value for name, value in case.options.items() if name in CaseOptions.__annotations__}
-            found.append(msgspec.structs.replace(self, handler=case.handler, case=case, batch=None, **own))
-        return found
+            case_options = {name: value for name, value in case.options.items() if name in CaseOptions.__annotations__}
+            per_case.append(msgspec.structs.replace(self, handler=case.handler, case=case, batch=None, **case_options))
+        return per_case
 
     @property
     def name(self) -> str:
@@ -158,8 +160,8 @@ class Declaration(msgspec.Struct, kw_only=True):
     @property
     def broker_name(self) -> str:
         """The option `broker` as text, even if it has a wrong type."""
-        given: object = self.broker
-        return given if isinstance(given, str) else str(given)
+        value: object = self.broker
+        return value if isinstance(value, str) else str(value)
 
     @property
     def listed_at(self) -> str | None:
@@ -231,16 +233,16 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
       app's name).
     - `workers`: how many messages this process handles at the same time.
     - `ordered_by`: with ``"key"``, messages of one key are handled one after another, in order, over all processes of
-      the group. ``"partition"`` does the same per partition. While a message waits for its retry, the later ones of
-      its key or partition wait too.
+      the group. ``"partition"`` does the same per partition. While a message waits for its retry, the later ones of its
+      key or partition wait too.
     - `retries_hold_key`: with False, later messages of a key overtake a message that waits for its retry.
     - `batch`: the handler takes a list.
     - `attempts`: the largest number of deliveries, including the first. Then the message becomes a dead letter. None:
       unlimited.
-    - `backoff`: the pauses between attempts. `on_error`: outcomes by type of exception. The first match decides.
+    - `backoff`: the delays between attempts. `on_error`: outcomes by type of exception. The first match decides.
     - `dead_letter`: the name for failed messages (default ``<name>.dead``). None: they are discarded.
     - `on_dead_letter`: a handler for each message of this group that becomes a dead letter, such as a refund. It is
-      transactional if the subscriber is. Afterwards the letter goes to `dead_letter`.
+      transactional if the subscriber is. Afterwards the dead letter goes to `dead_letter`.
     - `timeout`: seconds that a handler may take. Then it is cancelled and has failed. A thread cannot be cancelled, so
       the app waits for it to end. Its message has failed, whatever the handler returns.
     - `max_age`: a message expires this many seconds after it was due. No attempt begins for an expired message.
@@ -273,8 +275,8 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
 
     `App.build()` reports all mistakes together.
     """
-    refuse_bare_mark(source)
-    refuse_more_sources(more)
+    refuse_bare_decorator(source)
+    refuse_extra_sources(more)
 
     def mark(handler: F) -> F:
         declaration = declare(handler, source, options)
@@ -285,35 +287,35 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
             if isinstance(handler, type):
                 text += f": mark a method, and give the app that of an instance, as in App({handler.__name__}().handle)"
             raise TypeError(text) from None
-        note_marked(handler)
+        record_marked_handler(handler)
         return handler
 
     return mark
 
 
-def refuse_bare_mark(source: object) -> None:
-    """Raise `TypeError` for a mark without parentheses, which gets the function in the place of its source."""
+def refuse_bare_decorator(source: object) -> None:
+    """Raise `TypeError` for `@subscriber` without parentheses, which gets the function instead of a source."""
     if isinstance(source, types.FunctionType):
         raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a name") above {source.__qualname__}')
 
 
-def refuse_more_sources(more: Sequence[object]) -> None:
-    """Raise `TypeError` for a mark with further positional arguments."""
-    if not more:
+def refuse_extra_sources(extra: Sequence[object]) -> None:
+    """Raise `TypeError` for `@subscriber` with further positional arguments."""
+    if not extra:
         return
     remedy = "put one @subscriber per name above the function, and give options by keyword"
-    if type(more[0]).__name__.endswith("Exchange"):
+    if type(extra[0]).__name__.endswith("Exchange"):
         remedy = 'write RabbitQueue("a name", exchange=Exchange(..), bind="a key")'
-    raise TypeError(f"@subscriber takes one source, not {1 + len(more)}: {remedy}")
+    raise TypeError(f"@subscriber takes one source, not {1 + len(extra)}: {remedy}")
 
 
 def source_name(source: object) -> str:
-    """See `Declaration.name`."""
-    source = member_value(source)
+    """Return the name of a source: the text itself, or the source object's `name`."""
+    source = enum_value(source)
     return source if isinstance(source, str) else str(getattr(source, "name", ""))
 
 
-def note_marked(handler: Callable[..., Any]) -> None:
+def record_marked_handler(handler: Callable[..., Any]) -> None:
     """Remember a marked function, so that an app can name those that it was not given."""
     if isinstance(handler, types.FunctionType):
         MARKED.add(handler)
@@ -321,25 +323,25 @@ def note_marked(handler: Callable[..., Any]) -> None:
 
 def declare(handler: Callable[..., Any], source: object, options: Mapping[str, Any]) -> Declaration:
     """Return the declaration for these options. Unknown ones are kept and reported at build."""
-    known = {name: value for name, value in options.items() if name in SubscriberOptions.__annotations__}
-    unknown = {name: value for name, value in options.items() if name not in known}
+    valid = {name: value for name, value in options.items() if name in SubscriberOptions.__annotations__}
+    unknown = {name: value for name, value in options.items() if name not in valid}
     for name, default in (("backoff", Backoff()), ("on_error", {})):
-        if known.get(name) is None:
-            known[name] = default
-    if known.get("on_dead_letter") is not None and known.get("dead_letter", DEFAULT_DEAD_LETTER) is not None:
-        known.setdefault("expired", DeadLetter)
+        if valid.get(name) is None:
+            valid[name] = default
+    if valid.get("on_dead_letter") is not None and valid.get("dead_letter", DEFAULT_DEAD_LETTER) is not None:
+        valid.setdefault("expired", DeadLetter)
     for name in ("broker", "publishes", "transactional"):
-        if name in known:
-            known[name] = name_text(known[name])
+        if name in valid:
+            valid[name] = name_text(valid[name])
     for name in ("group", "ordered_by"):
-        if name in known:
-            known[name] = member_value(known[name])
-    if "dead_letter" in known:
-        known["dead_letter"] = exact_text(known["dead_letter"])
-    return Declaration(handler=handler, source=name_text(source), unknown=unknown, **known)
+        if name in valid:
+            valid[name] = enum_value(valid[name])
+    if "dead_letter" in valid:
+        valid["dead_letter"] = exact_text(valid["dead_letter"])
+    return Declaration(handler=handler, source=name_text(source), unknown=unknown, **valid)
 
 
 def declarations(handler: object) -> list[Declaration]:
     """Return the declarations that `@subscriber` stored on `handler`."""
-    found: list[Declaration] = getattr(handler, ATTRIBUTE, [])
-    return found
+    stored: list[Declaration] = getattr(handler, ATTRIBUTE, [])
+    return stored

@@ -1,10 +1,12 @@
 """Warns when middleware turns a failure into a success, because it does not pass on the answer of ``call_next``.
 
+`streamfw.vocabulary.middleware` wraps each *layer* (one middleware) of the user with a function of this module.
+
 Theory of operation
     The *answer* of ``call_next`` is its result, or the outcome that it raised. Each call of a user's middleware keeps
     the last answer for each message, so middleware that repeats a call is judged by its last try. The answer is
-    *dropped* if it is a failure, and the middleware then returns something that is neither an outcome nor an error.
-    The message still ends as the middleware says. Middleware that means this returns `Ack`, and gets no warning.
+    *dropped* if it is a failure, and the middleware then returns something that is neither an outcome nor an error. The
+    message is still settled as the middleware says. Middleware that means this returns `Ack`, and gets no warning.
 
     An ordinary error that middleware catches around a handler is not reported, because only an ``except`` can do that,
     and error handling is a usual job of middleware. But ``except Exception`` also catches a raised `Retry`.
@@ -16,30 +18,30 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, TypeVar
 
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.errors import PublishError
 from streamfw.errors.tracebacks import summary_of
-from streamfw.errors.unawaited import unstarted_in
+from streamfw.errors.unawaited import unstarted_coroutines
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.outcome import Outcome, Release
-from streamfw.outcome.reading import DELIBERATE, is_explicit, read
+from streamfw.outcome.reading import DELIBERATE, is_outcome_or_error, read
 from streamfw.util.functions import function_of, location_of, name_of
 from streamfw.util.printable import one_line
-from streamfw.util.seldom import Seldom
+from streamfw.util.seldom import LogThrottle
 
-from .missing_awaits import check_not_dropped, checking_call_next
+from .missing_awaits import check_not_dropped, with_await_check
 
 logger = logging.getLogger("streamfw")
 _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]
 _Fill: TypeAlias = Callable[[Any, Any, _Call], Awaitable[Any]]
-_Failed: TypeAlias = tuple[Message, object]  # with its outcome or error
+_FailedMessage: TypeAlias = tuple[Message, object]  # with its outcome or error
 _F = TypeVar("_F", bound=Callable[..., object])
-_STORES_RESULT: Final = "_streamfw_stores_result"
-_RETURN_IT: Final = "write `return await call_next(message)`"
+_STORES_RESULT_ATTRIBUTE: Final = "_streamfw_stores_result"
+_RETURN_REMEDY: Final = "write `return await call_next(message)`"
 
 
-def is_ours(layer: Callable[..., object]) -> bool:
+def is_builtin_layer(layer: Callable[..., object]) -> bool:
     """Return whether the code of `layer` is that of streamfw, which drops nothing and so is not watched."""
     module = getattr(function_of(layer), "__globals__", {}).get("__name__", "")
     return str(module).startswith("streamfw.")
@@ -47,64 +49,78 @@ def is_ours(layer: Callable[..., object]) -> bool:
 
 def stores_result(layer: _F) -> _F:
     """Mark middleware that stores the handler's value as the result of a job, so the layers in it must return that."""
-    setattr(layer, _STORES_RESULT, True)
+    setattr(layer, _STORES_RESULT_ATTRIBUTE, True)
     return layer
 
 
-def is_storing(layer: _Layer) -> bool:
+def is_storing_result(layer: _Layer) -> bool:
     """Return whether `layer` has the mark of `stores_result`."""
-    return is_ours(layer) and hasattr(layer, _STORES_RESULT)
+    return is_builtin_layer(layer) and hasattr(layer, _STORES_RESULT_ATTRIBUTE)
 
 
-def watched(layer: _Layer, inner: _Call, result_is_stored: bool) -> _Call:
-    """Return `inner` inside the middleware of a handler."""
-    warnings = _Warnings(layer)
+def wrap_with_drop_check(layer: _Layer, inner: _Call, result_is_stored: bool) -> _Call:
+    """Return `inner` inside the middleware `layer` of a handler, with a warning if it drops a failure.
+
+    `result_is_stored`: an outer layer stores the handler's value, so dropping that gets a warning too.
+    """
+    warnings = _DropWarnings(layer)
 
     def compare(message: Message, answer: object, result: object) -> None:
         if _is_failure(answer):
-            if not is_explicit(result):
-                warnings.outcome(message, answer, 1)
-        elif result_is_stored and result is None and not is_explicit(answer) and not unstarted_in(answer):
-            warnings.result(message)
+            if not is_outcome_or_error(result):
+                warnings.warn_of_outcome(message, answer, 1)
+        elif (
+            result_is_stored and result is None and not is_outcome_or_error(answer) and not unstarted_coroutines(answer)
+        ):
+            warnings.warn_of_job_result(message)
 
-    return _comparing(checking_call_next(layer), inner, Outcome, compare)
+    return _wrap_and_compare(with_await_check(layer), inner, Outcome, compare)
 
 
-def watched_publish(layer: _Layer, inner: _Call) -> _Call:
-    """Return `inner` inside publish middleware."""
-    warnings = _Warnings(layer)
+def wrap_publish_with_drop_check(layer: _Layer, inner: _Call) -> _Call:
+    """Return `inner` inside the publish middleware `layer`, with a warning if it drops a `PublishError`."""
+    warnings = _DropWarnings(layer)
 
     def compare(message: Outgoing, answer: object, result: object) -> None:
         if isinstance(answer, PublishError) and not _is_ack(result):
-            warnings.refusal(message, answer)
+            warnings.warn_of_publish_error(message, answer)
 
-    return _comparing(checking_call_next(layer), inner, PublishError, compare)
+    return _wrap_and_compare(with_await_check(layer), inner, PublishError, compare)
 
 
-def watched_fill(fill: _Fill) -> _Fill:
-    """Return `Component.fill` with a warning. It runs around the handler too, and inside replies and ``publishes=``."""
-    warnings = _Warnings(fill, "the method")
+def fill_with_drop_check(fill: _Fill) -> _Fill:
+    """Return `Component.fill` with a warning if it drops the handler's outcome or value.
+
+    Like middleware, that method runs around the handler. It runs inside replies and ``publishes=``, which need the
+    value.
+    """
+    warnings = _DropWarnings(fill, "the method")
 
     def compare(message: Message | MessageBatch, answer: object, result: object) -> None:
         if isinstance(message, MessageBatch):
             is_lost = bool(_failures_of(message.messages, answer))
             message = message.messages[0]
         else:
-            is_lost = _is_failure(answer) or not is_explicit(answer)
+            is_lost = _is_failure(answer) or not is_outcome_or_error(answer)
         if is_lost and result is None:
-            warnings.any_result(message)
+            warnings.warn_of_fill_result(message)
 
-    def watching(message: object, claimed: object, handler: _Call) -> Awaitable[object]:
-        return _comparing(lambda one, call_next: fill(one, claimed, call_next), handler, Outcome, compare)(message)
+    def checked_fill(message: object, claimed: object, handler: _Call) -> Awaitable[object]:
+        return _wrap_and_compare(lambda passed, call_next: fill(passed, claimed, call_next), handler, Outcome, compare)(
+            message
+        )
 
-    return watching
+    return checked_fill
 
 
-def _comparing(
-    layer: _Layer, inner: _Call, raised_answer: type[Exception], compare: Callable[[Any, object, object], None]
+def _wrap_and_compare(
+    layer: _Layer, inner: _Call, answer_exception: type[Exception], compare: Callable[[Any, object, object], None]
 ) -> _Call:
-    """Return `inner` inside `layer`. Call `compare` with the message, the answer and the result of `layer`, if there
-    is an answer other than None."""
+    """Return `inner` inside `layer`, and compare what `inner` answers with what `layer` returns.
+
+    `compare` gets the message, the answer and the result of `layer`, if there is an answer other than None. An
+    exception of the type `answer_exception` counts as an answer too.
+    """
 
     async def call(message: object) -> object:
         answer: object = None
@@ -112,12 +128,12 @@ def _comparing(
         was_raised = False
         has_returned = False
 
-        async def call_next(given: object) -> object:
+        async def call_next(passed_on: object) -> object:
             nonlocal answer, was_raised
             try:
-                answer = await inner(given)
+                answer = await inner(passed_on)
                 return answer
-            except raised_answer as error:
+            except answer_exception as error:
                 answer = error
                 was_raised = True
                 raise
@@ -130,7 +146,7 @@ def _comparing(
             has_returned = True
             if answer is not None and (answer is not result or was_raised):
                 compare(message, answer, result)
-                coroutines = unstarted_in(answer)
+                coroutines = unstarted_coroutines(answer)
                 answer = None
                 check_not_dropped(coroutines)
             return result
@@ -140,38 +156,39 @@ def _comparing(
     return call
 
 
-def watched_batch(layer: _Layer) -> _Layer:
-    """Return the middleware of a batch handler, with the same warnings."""
-    warnings = _Warnings(layer)
-    checked = checking_call_next(layer)
+def batch_layer_with_drop_check(layer: _Layer) -> _Layer:
+    """Return the middleware of a batch handler, with a warning if it drops the failure of a message."""
+    warnings = _DropWarnings(layer)
+    checked = with_await_check(layer)
 
-    async def watching(batch: MessageBatch, inner: _Call) -> object:
-        failures: dict[int, _Failed] = {}  # by the `id` of the message
+    async def checked_layer(batch: MessageBatch, inner: _Call) -> object:
+        failures: dict[int, _FailedMessage] = {}  # by the `id` of the message
         coroutines: list[Any] = []
         result: object = None
         has_returned = False
 
-        def note(given: MessageBatch, answer: object) -> None:
-            for message in given.messages:
+        def record_answer(passed_on: MessageBatch, answer: object) -> None:
+            for message in passed_on.messages:
                 failures.pop(id(message), None)
-            answered = given if given.kept is None else batch  # After `without`, the answer is for the whole batch.
+            # After `without`, the answer is for the whole batch.
+            answered = passed_on if passed_on.kept is None else batch
             failures.update(_failures_of(answered.messages, answer))
             if has_returned:  # The middleware has left the call to a task.
                 compare()
 
         def compare() -> None:
-            if failures and (lost := len(failures) - _count_explicit(result, len(failures))) > 0:
-                warnings.outcome(*next(iter(failures.values())), lost)
+            if failures and (dropped_count := len(failures) - _count_explicit_outcomes(result, len(failures))) > 0:
+                warnings.warn_of_outcome(*next(iter(failures.values())), dropped_count)
 
-        async def call_next(given: MessageBatch) -> object:
+        async def call_next(passed_on: MessageBatch) -> object:
             try:
-                answer = await inner(given)
+                answer = await inner(passed_on)
             except DELIBERATE as raised:
-                note(given, raised)
+                record_answer(passed_on, raised)
                 raise
             if answer is not None or failures:
-                note(given, answer)
-                coroutines.extend(unstarted_in(answer))
+                record_answer(passed_on, answer)
+                coroutines.extend(unstarted_coroutines(answer))
             return answer
 
         try:
@@ -183,60 +200,67 @@ def watched_batch(layer: _Layer) -> _Layer:
         check_not_dropped(coroutines)
         return result
 
-    return watching
+    return checked_layer
 
 
-def _failures_of(messages: list[Message], answer: object) -> dict[int, _Failed]:
+def _failures_of(messages: list[Message], answer: object) -> dict[int, _FailedMessage]:
     """Return the failure of each message of a batch that has one in `answer`."""
-    if unstarted_in(answer):  # reading would close them
+    if unstarted_coroutines(answer):  # reading would close them
         return {}
     try:
         pairs = zip(messages, read(answer, len(messages)), strict=True)
     except (TypeError, IndexError):  # middleware may still make outcomes of it
         return {}
-    return {id(message): (message, one.said) for message, one in pairs if _is_failure(one.said)}
+    return {
+        id(message): (message, reading.outcome_or_error)
+        for message, reading in pairs
+        if _is_failure(reading.outcome_or_error)
+    }
 
 
-def _count_explicit(result: object, most: int) -> int:
-    """Return for how many messages the `result` of a batch names an end. `most` stands for all."""
+def _count_explicit_outcomes(result: object, total: int) -> int:
+    """Return for how many messages the `result` of a batch has an outcome. One outcome for all counts as `total`."""
     if isinstance(result, list | tuple):
-        return sum(one is not None for one in result)
-    return 0 if result is None else most  # The runtime refuses any other value that is no outcome.
+        return sum(element is not None for element in result)
+    return 0 if result is None else total  # The runtime refuses any other value that is no outcome.
 
 
 def _is_ack(result: object) -> bool:
-    return is_explicit(result) and read(result)[0].is_success
+    return is_outcome_or_error(result) and read(result)[0].is_success
 
 
 def _is_failure(answer: object) -> bool:
-    """The runtime does not rely on middleware to pass on a `Release`."""
-    return is_explicit(answer) and not _is_ack(answer) and not isinstance(answer, Release)
+    """Return whether `answer` is an outcome or error that does not acknowledge its message.
+
+    A `Release` does not count, because the runtime does not rely on middleware to pass it on.
+    """
+    return is_outcome_or_error(answer) and not _is_ack(answer) and not isinstance(answer, Release)
 
 
-class _Warnings:
+class _DropWarnings:
     """Logs what one middleware of one subscriber or broker drops."""
 
-    def __init__(self, layer: Callable[..., object], role: str = "the middleware") -> None:
+    def __init__(self, layer: Callable[..., object], label: str = "the middleware") -> None:
         self._layer = layer
-        self._role = role
-        self._seldom = Seldom()
+        self._label = label
+        self._throttle = LogThrottle()
 
-    def outcome(self, message: Message, failure: object, count: int) -> None:
+    def warn_of_outcome(self, message: Message, failure: object, count: int) -> None:
         """Log that `count` messages are acknowledged, although `message`, one of them, had this `failure`."""
         name = (failure if isinstance(failure, type) else type(failure)).__name__
-        more = f" and {count - 1} more of its batch" if count > 1 else ""
+        others = f" and {count - 1} more of its batch" if count > 1 else ""
         text = (
-            f"dropped the {name} of message {one_line(message.message_id)}{more}, which is acknowledged instead: "
-            f"{_RETURN_IT}, and let a raised outcome pass every `except`. If you mean it, return Ack()"
+            f"dropped the {name} of message {one_line(message.message_id)}{others}, which is acknowledged instead: "
+            f"{_RETURN_REMEDY}, and let a raised outcome pass every `except`. If you mean it, return Ack()"
         )
         self._log(name, count, text, message)
 
-    def result(self, message: Message) -> None:
+    def warn_of_job_result(self, message: Message) -> None:
         """Log that a job loses its result."""
-        text = f"dropped the handler's value, so job {one_line(message.message_id)} has no result: {_RETURN_IT}"
+        text = f"dropped the handler's value, so job {one_line(message.message_id)} has no result: {_RETURN_REMEDY}"
         self._log("result", 1, text, message)
 
-    def any_result(self, message: Message) -> None:
+    def warn_of_fill_result(self, message: Message) -> None:
         """Log that a component has dropped an outcome or a value."""
         text = (
             f"dropped the handler's outcome or value for message {one_line(message.message_id)}, which is "
@@ -244,8 +268,8 @@ class _Warnings:
         )
         self._log("result", 1, text, message)
 
-    def refusal(self, message: Outgoing, error: PublishError) -> None:
-        """Log that a publisher does not hear of `error`."""
+    def warn_of_publish_error(self, message: Outgoing, error: PublishError) -> None:
+        """Log that a publisher does not get `error`."""
         text = (
             f"dropped the error of a publish, which therefore seems to have succeeded: {one_line(summary_of(error))}. "
             "Raise the error again. If the middleware has taken care of the message, return Ack()"
@@ -253,13 +277,13 @@ class _Warnings:
         self._log(type(error).__name__, 1, text, message)
 
     def _log(self, kind: str, count: int, text: str, message: Message | Outgoing) -> None:
-        if (ending := self._seldom.note(kind, count)) is None:
+        if (suffix := self._throttle.record(kind, count)) is None:
             return
         fields = {"source": message.name, "message_id": message.message_id}
-        who = f"{self._role} {name_of(self._layer)}"
+        culprit = f"{self._label} {name_of(self._layer)}"
         if location := location_of(self._layer):
-            who += f" ({location})"
-        if (slot := SLOT.get(None)) is not None and slot.subscriber:
-            who = f"{slot.subscriber}: {who}"
-            fields["subscriber"] = slot.subscriber
-        logger.warning("%s %s %s", who, text, ending, extra=fields)
+            culprit += f" ({location})"
+        if (worker := CURRENT_WORKER.get(None)) is not None and worker.subscriber:
+            culprit = f"{worker.subscriber}: {culprit}"
+            fields["subscriber"] = worker.subscriber
+        logger.warning("%s %s %s", culprit, text, suffix, extra=fields)

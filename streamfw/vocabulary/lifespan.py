@@ -17,7 +17,7 @@ Lifespan: TypeAlias = "Callable[..., AsyncIterator[Any] | AbstractAsyncContextMa
 
 
 def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
-    """Return what is wrong with `lifespan`, as far as that is known before it runs."""
+    """Yield the argument's name and a text for each mistake in `lifespan`, as far as that is known before it runs."""
     if lifespan is None:
         return
     name = getattr(lifespan, "__qualname__", repr(lifespan))
@@ -25,17 +25,22 @@ def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
         yield "lifespan", f"{name} is not a function; give the function itself, not what it returns"
     elif inspect.iscoroutinefunction(lifespan) or inspect.isgeneratorfunction(lifespan):
         yield "lifespan", f"{name} is not an async generator function: `async def` with one `yield`"
-    elif len(_required(lifespan)) > 1:
-        yield "lifespan", f"{name} takes more than the app: {', '.join(_required(lifespan))}"
+    elif len(_required_parameters(lifespan)) > 1:
+        yield "lifespan", f"{name} takes more than the app: {', '.join(_required_parameters(lifespan))}"
 
 
-def _required(lifespan: Callable[..., Any]) -> list[str]:
+def _required_parameters(lifespan: Callable[..., Any]) -> list[str]:
     """Return the required parameters: none, or one for the app."""
     try:
         parameters = signature_of(lifespan).parameters.values()
     except ValueError:  # it has no signature
         return []
-    return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    return [
+        parameter.name
+        for parameter in parameters
+        if parameter.default is parameter.empty
+        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
 
 
 def state_type(lifespan: Lifespan | None) -> Any:
@@ -54,44 +59,49 @@ def state_type(lifespan: Lifespan | None) -> Any:
 
 def open_lifespan(lifespan: Lifespan, app: object) -> AbstractAsyncContextManager[Any]:
     """Call `lifespan` for `app`. Raises `TypeError` if the result cannot be entered."""
-    made: Any = lifespan(app) if _required(lifespan) else lifespan()
-    if hasattr(made, "__aenter__"):
-        entered: AbstractAsyncContextManager[Any] = made
-        return entered
-    if hasattr(made, "__anext__"):
-        return asynccontextmanager(lambda: made)()
-    raise TypeError(f"the lifespan gave {made!r}, neither an async generator nor an async context manager")
+    result: Any = lifespan(app) if _required_parameters(lifespan) else lifespan()
+    if hasattr(result, "__aenter__"):
+        context_manager: AbstractAsyncContextManager[Any] = result
+        return context_manager
+    if hasattr(result, "__anext__"):
+        return asynccontextmanager(lambda: result)()
+    raise TypeError(f"the lifespan gave {result!r}, neither an async generator nor an async context manager")
 
 
 def find_state(state: Sequence[object], kind: Any) -> tuple[object | None, str | None]:
-    """Return the only value of `kind` that the lifespan yielded, or the reason why there is none."""
+    """Return the only value of `kind` that the lifespan has yielded, and None. Otherwise return None and the reason.
+
+    A value of exactly that class is preferred to those of its subclasses.
+    """
     base = typing.get_origin(kind) or kind
     if not isinstance(base, type):
         return None, f"{kind!r} is no class, so nothing can be found by it"
     try:
-        found = [value for value in state if type(value) is base] or [v for v in state if isinstance(v, base)]
+        matches = [value for value in state if type(value) is base] or [
+            value for value in state if isinstance(value, base)
+        ]
     except TypeError as error:  # a protocol that is not runtime_checkable
         return None, str(error)
-    if len(found) == 1:
-        return found[0], None
-    if found:
-        return None, f"the lifespan yielded {len(found)} of {kind!r}; give them types of their own"
-    why = f"the lifespan yielded no {kind!r}, but {tuple(type(value).__name__ for value in state)}"
+    if len(matches) == 1:
+        return matches[0], None
+    if matches:
+        return None, f"the lifespan yielded {len(matches)} of {kind!r}; give them types of their own"
+    reason = f"the lifespan yielded no {kind!r}, but {tuple(type(value).__name__ for value in state)}"
     if any(isinstance(value, dict) for value in state):
-        why += "; values are found by their types, not by keys: yield them one by one, as in `yield pool, mailer`"
-    return None, why
+        reason += "; values are found by their types, not by keys: yield them one by one, as in `yield pool, mailer`"
+    return None, reason
 
 
 def may_yield(state: Any, kind: Any) -> bool:
     """Return whether a lifespan annotated with `state` may yield a `kind`. The yielded value is checked later."""
     parts = typing.get_args(state) if typing.get_origin(state) is tuple else (state,)
-    wanted = typing.get_origin(kind) or kind
-    return any(part == kind or _may_be(part, wanted) for part in parts)
+    wanted_class = typing.get_origin(kind) or kind
+    return any(part == kind or _may_be_instance_of(part, wanted_class) for part in parts)
 
 
-def _may_be(part: Any, wanted: Any) -> bool:
+def _may_be_instance_of(part: Any, wanted: Any) -> bool:
     if typing.get_origin(part) in (typing.Union, types.UnionType):
-        return any(_may_be(one, wanted) for one in typing.get_args(part))
+        return any(_may_be_instance_of(member, wanted) for member in typing.get_args(part))
     part = typing.get_origin(part) or part
     if not (isinstance(part, type) and isinstance(wanted, type)) or part is object:
         return part is not Ellipsis  # Any or a type variable: unknown

@@ -7,9 +7,9 @@
         finally:
             log(message.message_id, time.monotonic() - started)
 
-`call_next` returns or raises the handler's result. The middleware's own result replaces it, and `dropped_outcomes`
-warns if a failure gets lost that way. Middleware never settles. If it has nothing to do afterwards, it may be a plain
-function that returns ``call_next(message)``, which saves a coroutine.
+`call_next` returns or raises the handler's result. The middleware's own result replaces it, and
+`streamfw.vocabulary.dropped_outcomes` warns if a failure gets lost that way. Middleware never settles. If it has
+nothing to do afterwards, it may be a plain function that returns ``call_next(message)``, which saves a coroutine.
 
 Middleware of a batch subscriber gets a `MessageBatch`, and may pass on fewer messages with `MessageBatch.without`.
 
@@ -25,9 +25,15 @@ from typing import Any, TypeAlias
 
 from streamfw.errors.endings import ends_app
 from streamfw.message import MessageBatch, Outgoing
-from streamfw.outcome.reading import names_elements, raised_for_whole_batch, returned_for_whole_batch
+from streamfw.outcome.reading import is_per_element, raised_for_whole_batch, returned_for_whole_batch
 
-from .dropped_outcomes import is_ours, is_storing, watched, watched_batch, watched_publish
+from .dropped_outcomes import (
+    batch_layer_with_drop_check,
+    is_builtin_layer,
+    is_storing_result,
+    wrap_publish_with_drop_check,
+    wrap_with_drop_check,
+)
 
 __all__ = [
     "Call",
@@ -51,24 +57,26 @@ Middleware: TypeAlias = Callable[[Any, Next], Awaitable[object]]
 
 
 def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
-    """Return `call` inside `middleware`, the first one outermost. Closures, because a `partial` with a keyword costs
-    twice as much."""
-    for place, layer in reversed(list(enumerate(middleware))):
-        if is_ours(layer):
-            call = _around(layer, call)
+    """Return `call` inside `middleware`, the first one outermost.
+
+    The layers are closures, because a `partial` with a keyword costs twice as much.
+    """
+    for index, layer in reversed(list(enumerate(middleware))):
+        if is_builtin_layer(layer):
+            call = _wrap(layer, call)
         else:
-            call = watched(layer, call, result_is_stored=any(map(is_storing, middleware[:place])))
+            call = wrap_with_drop_check(layer, call, result_is_stored=any(map(is_storing_result, middleware[:index])))
     return call
 
 
 def compose_publish(send: NextPublish, middleware: Sequence[PublishMiddleware]) -> NextPublish:
-    """Do the same for publishes."""
+    """Return `send` inside publish middleware, the first one outermost."""
     for layer in reversed(middleware):
-        send = _around(layer, send) if is_ours(layer) else watched_publish(layer, send)
+        send = _wrap(layer, send) if is_builtin_layer(layer) else wrap_publish_with_drop_check(layer, send)
     return send
 
 
-def _around(layer: Middleware, inner: Next) -> Next:
+def _wrap(layer: Middleware, inner: Next) -> Next:
     def call(message: Any) -> Awaitable[object]:
         return layer(message, inner)
 
@@ -76,46 +84,56 @@ def _around(layer: Middleware, inner: Next) -> Next:
 
 
 def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
-    """Do the same for batch handlers, whose middleware may remove messages."""
+    """Like `compose`, for a batch handler. Its middleware may remove messages from the batch."""
     for layer in reversed(middleware):
-        call = _around_batch(layer if is_ours(layer) else watched_batch(layer), call)
+        call = _wrap_batch(layer if is_builtin_layer(layer) else batch_layer_with_drop_check(layer), call)
     return call
 
 
-def _around_batch(layer: Middleware, inner: Next) -> Next:
+def _wrap_batch(layer: Middleware, inner: Next) -> Next:
     def call(batch: MessageBatch) -> Awaitable[object]:
-        def call_next(given: MessageBatch) -> Awaitable[object]:
-            return inner(given) if given is batch or given.kept is None else _call_for_rest(inner, batch, given)
+        def call_next(passed_on: MessageBatch) -> Awaitable[object]:
+            return (
+                inner(passed_on)
+                if passed_on is batch or passed_on.kept is None
+                else _call_with_remainder(inner, batch, passed_on)
+            )
 
         return layer(batch, call_next)
 
     return call
 
 
-async def _call_for_rest(inner: Next, batch: MessageBatch, rest: MessageBatch) -> object:
-    """Call `inner` with the rest of `batch`. Return or raise its result for the whole batch."""
-    kept = rest.kept or []
-    if not kept:
+async def _call_with_remainder(inner: Next, batch: MessageBatch, remainder: MessageBatch) -> object:
+    """Call `inner` with the messages of `batch` that middleware has kept.
+
+    Return or raise its result for the whole batch.
+    """
+    kept_indices = remainder.kept or []
+    if not kept_indices:
         return None
-    fresh = copy(rest)
-    fresh.kept = None  # the next middleware's indices refer to the batch that it gets
+    inner_batch = copy(remainder)
+    inner_batch.kept = None  # the next middleware's indices refer to the batch that it gets
     try:
-        result = await inner(fresh)
-        if result is None or _is_for_all(batch, result):
+        result = await inner(inner_batch)
+        if result is None or _applies_to_whole_batch(batch, result):
             return result
-        return returned_for_whole_batch(result, kept, len(batch.messages))
+        return returned_for_whole_batch(result, kept_indices, len(batch.messages))
     except BaseException as error:
-        if isinstance(error, CancelledError) or ends_app(error) or _is_for_all(batch, error):
+        if isinstance(error, CancelledError) or ends_app(error) or _applies_to_whole_batch(batch, error):
             raise
         try:
-            whole = raised_for_whole_batch(error, kept)
+            batch_error = raised_for_whole_batch(error, kept_indices)
         except (TypeError, IndexError) as mistake:
-            if _is_for_all(batch, mistake):
+            if _applies_to_whole_batch(batch, mistake):
                 raise
-            whole = raised_for_whole_batch(mistake, kept)
-        raise whole from error
+            batch_error = raised_for_whole_batch(mistake, kept_indices)
+        raise batch_error from error
 
 
-def _is_for_all(batch: MessageBatch, result: object) -> bool:
-    """The messages that middleware has left out share the end of a transaction."""
-    return batch.unit is not None and not names_elements(result)
+def _applies_to_whole_batch(batch: MessageBatch, result: object) -> bool:
+    """Return whether `result` also applies to the messages that middleware has removed.
+
+    It does in a transaction, whose end they share, unless the result names single messages.
+    """
+    return batch.unit is not None and not is_per_element(result)

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeAlias
 
-from streamfw.errors.unawaited import missing_await, refuse_coroutines, unstarted_in
+from streamfw.errors.unawaited import missing_await_error, refuse_coroutines, unstarted_coroutines
 from streamfw.util.bytecode import may_not_await_second_argument
 from streamfw.util.functions import name_of
 
@@ -18,7 +18,7 @@ _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]
 
 
-def checking_call_next(layer: _Layer) -> _Layer:
+def with_await_check(layer: _Layer) -> _Layer:
     """Return middleware that raises `TypeError` if `layer` has called ``call_next`` without awaiting it."""
     if not may_not_await_second_argument(layer):
         return layer
@@ -26,16 +26,18 @@ def checking_call_next(layer: _Layer) -> _Layer:
     async def checked(message: object, call_next: _Call) -> object:
         calls: list[Any] = []
 
-        def call_and_note(given: object) -> Awaitable[object]:
-            call = call_next(given)
+        def call_and_record(passed_on: object) -> Awaitable[object]:
+            call = call_next(passed_on)
             calls.append(call)
             return call
 
-        result = await layer(message, call_and_note)
-        if forgotten := _dropped(calls) or [one for one in unstarted_in(calls) if one is result]:
-            for one in forgotten:
-                one.close()
-            raise missing_await(
+        result = await layer(message, call_and_record)
+        if unawaited := _dropped_coroutines(calls) or [
+            coroutine for coroutine in unstarted_coroutines(calls) if coroutine is result
+        ]:
+            for coroutine in unawaited:
+                coroutine.close()
+            raise missing_await_error(
                 f"the middleware {name_of(layer)} called call_next without awaiting it, so the message went no "
                 "further: write `return await call_next(message)`",
                 layer,
@@ -48,15 +50,17 @@ def checking_call_next(layer: _Layer) -> _Layer:
 def check_not_dropped(coroutines: list[Any]) -> None:
     """Raise `TypeError` if middleware has dropped one of these `coroutines`, which a handler has returned."""
     if coroutines:
-        refuse_coroutines(_dropped(coroutines))
+        refuse_coroutines(_dropped_coroutines(coroutines))
 
 
-def _dropped(noted: list[Any]) -> list[Coroutine[Any, Any, object]]:
-    """Return the coroutines that have not started and never can, because only the list `noted` still refers to them.
+def _dropped_coroutines(recorded: list[Any]) -> list[Coroutine[Any, Any, object]]:
+    """Return the coroutines that have not started and never can, because only the list `recorded` still refers to them.
 
     A coroutine that middleware has given to a task, or has stored to await it later, has more references.
     """
-    noted.append(object())  # Versions of Python count differently, so this object shows the count of a dropped one.
-    *counts, count_if_dropped = map(sys.getrefcount, noted)
-    noted.pop()
-    return unstarted_in([one for one, count in zip(noted, counts, strict=True) if count == count_if_dropped])
+    recorded.append(object())  # Versions of Python count differently, so this object shows the count of a dropped one.
+    *counts, count_if_dropped = map(sys.getrefcount, recorded)
+    recorded.pop()
+    return unstarted_coroutines(
+        [coroutine for coroutine, count in zip(recorded, counts, strict=True) if count == count_if_dropped]
+    )

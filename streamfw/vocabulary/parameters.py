@@ -64,6 +64,6 @@ class Borrowed:
 
 Attempt: Final = DeliveryField("attempt")
 """Marks a parameter for the number of this delivery: ``attempt: Annotated[int, Attempt]``. 1 is the first."""
-LAST: Final = DeliveryField("attempt")
-LastAttempt: TypeAlias = Annotated[bool, LAST]
+LAST_ATTEMPT_MARKER: Final = DeliveryField("attempt")  # The build recognises it by identity.
+LastAttempt: TypeAlias = Annotated[bool, LAST_ATTEMPT_MARKER]
 """A parameter that is True if a failure would use up the subscriber's ``attempts``: ``last: LastAttempt``."""

@@ -1,4 +1,4 @@
-"""Recognises one payload that was given in the place of many."""
+"""Checks the argument of `publish_many` and similar methods, to catch one payload that is given instead of many."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def check_payloads(method: str, name: object, payloads: object) -> None:
     if not isinstance(name, str):  # the arguments may be swapped, which the check of the name explains
         return
     call = f"{method} to {name!r}"
-    kind = type(payloads).__name__
+    type_name = type(payloads).__name__
     if not isinstance(payloads, Iterable) and not hasattr(type(payloads), "__getitem__"):
-        raise TypeError(f"{call} takes a list or another iterable of payloads, not {kind}: {_remedy(payloads)}")
-    if (part := _part_of(payloads)) is not None:
-        _warn_once(call, kind, part)
+        raise TypeError(f"{call} takes a list or another iterable of payloads, not {type_name}: {_remedy(payloads)}")
+    if (part_name := _part_name_if_single(payloads)) is not None:
+        _warn_once(call, type_name, part_name)
 
 
 def _remedy(payloads: object) -> str:
@@ -33,7 +33,7 @@ def _remedy(payloads: object) -> str:
     return "for one message, write [payload], or call publish()"
 
 
-def _part_of(payloads: object) -> str | None:
+def _part_name_if_single(payloads: object) -> str | None:
     """If `payloads` looks like one payload, return the name of the parts that iterating it yields."""
     if isinstance(payloads, Mapping):
         return "key"
@@ -49,12 +49,12 @@ def _part_of(payloads: object) -> str | None:
 
 
 @lru_cache(maxsize=256)
-def _warn_once(call: str, kind: str, part: str) -> None:
+def _warn_once(call: str, type_name: str, part_name: str) -> None:
     logger.warning(
         "%s got one %s instead of a list of payloads, so each %s of it becomes a message (logged once). For one "
         "message, write [payload], or call publish(). If you mean the %ss, write list(..) around it",
         call,
-        kind,
-        part,
-        part,
+        type_name,
+        part_name,
+        part_name,
     )

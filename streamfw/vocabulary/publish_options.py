@@ -11,7 +11,7 @@ from uuid import UUID
 
 from streamfw.codec import Codec
 from streamfw.contracts.routing import ROUTING_KEY, is_routing_key
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.errors import CodecUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import (
     CONTENT_TYPE,
@@ -20,29 +20,30 @@ from streamfw.message import (
     NO_HEADERS,
     ORIGIN,
     REPLY_TO,
-    SEND,
-    STAMP,
+    SEND_HEADER,
+    STAMP_HEADER,
     Headers,
     HeaderValues,
     Outgoing,
     new_message_id,
     with_due,
 )
-from streamfw.util.advice import as_key, as_seconds, as_text
+from streamfw.util.advice import key_remedy, seconds_remedy, text_remedy
 from streamfw.util.conversions import exact_text, id_text, seconds_of
-from streamfw.util.lazy_text import is_lazy_text, text_of
+from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 from streamfw.util.near import near
 
 from .declaration import declarations
 from .sizes import LONGEST, check_sizes
 
-__all__ = ["PublishOptions", "encoding_error", "no_delay", "outgoing"]
+__all__ = ["PublishOptions", "encoding_error", "outgoing", "wrong_delay_text"]
 
 
 class PublishOptions(TypedDict, total=False):
     """The options of a publish.
 
-    - `key`: messages with the same key keep their order. A number or a UUID becomes text, as in the two ids.
+    - `key`: messages with the same key keep their order. A number or a UUID becomes text, as for `message_id` and
+      `correlation_id`.
     - `routing_key`: on RabbitMQ, what an exchange routes by (default: the key).
     - `headers`: names with text or bytes.
     - `delay`: seconds until the message is delivered. Like `expires`, it may be a `timedelta`.
@@ -70,114 +71,128 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     """Encode one message. Raises `Rejected` if the payload cannot be encoded, and `ValueError` or `TypeError` for
     malformed options."""
     if not isinstance(name, str) or not name:
-        raise ValueError(_no_name(name, payload))
-    checked: dict[str, Any] = options  # type: ignore[assignment]
-    if checked:
-        _check(checked)
-    identity = checked.get("message_id") or new_message_id()
+        raise ValueError(_wrong_name_text(name, payload))
+    normalized: dict[str, Any] = options  # type: ignore[assignment]
+    if normalized:
+        _check_and_normalize(normalized)
+    message_id = normalized.get("message_id") or new_message_id()
     try:
         body = codec.encode(payload)
     except Exception as error:
-        raise encoding_error(error, name, identity) from error
-    given = options.get("headers")
-    headers = NO_HEADERS if given is None else _users_headers(given)
-    if given is not None and _moves_a_letter(name, payload, body, identity, headers):
+        raise encoding_error(error, name, message_id) from error
+    user_headers = options.get("headers")
+    headers = NO_HEADERS if user_headers is None else _convert_headers(user_headers)
+    if user_headers is not None and _moves_dead_letter(name, payload, body, message_id, headers):
         headers = headers.merged({LETTER_TO: name})
-    known = (
+    option_headers = (
         (CONTENT_TYPE, codec.content_type),
-        (CORRELATION_ID, checked.get("correlation_id")),
+        (CORRELATION_ID, normalized.get("correlation_id")),
         (REPLY_TO, options.get("reply_to")),
         (ROUTING_KEY, options["routing_key"] if "routing_key" in options else None),  # noqa: SIM401 - saves a call
     )
-    if more := {header: value for header, value in known if value is not None}:
-        headers = headers.merged(more)
+    if extra_headers := {header: value for header, value in option_headers if value is not None}:
+        headers = headers.merged(extra_headers)
     if ("delay" in options or "expires" in options) and (options.get("delay") or options.get("expires")):
-        headers = with_due(headers, checked.get("delay", 0.0), checked.get("expires"))
+        headers = with_due(headers, normalized.get("delay", 0.0), normalized.get("expires"))
     message = Outgoing(
         name=name,
         body=body,
-        message_id=identity,
-        key=checked.get("key"),
+        message_id=message_id,
+        key=normalized.get("key"),
         headers=headers,
-        delay=checked.get("delay", 0.0),
+        delay=normalized.get("delay", 0.0),
         priority=options.get("priority", 0),
     )
-    if headers.pairs or name[LONGEST:] or identity[LONGEST:] or (message.key or "")[LONGEST:]:  # slices need no call
+    # A slice tests a length without a call.
+    if headers.pairs or name[LONGEST:] or message_id[LONGEST:] or (message.key or "")[LONGEST:]:
         check_sizes(message)
     return message
 
 
-def _evaluated(value: Any) -> Any:
-    return text_of(value) if is_lazy_text(value) else value
+def _evaluate_lazy_text(value: Any) -> Any:
+    return translate_lazy_text(value) if is_lazy_text(value) else value
 
 
 def _without_stamp(headers: Headers) -> Headers:
-    """A handler may pass on the headers of its message. What two copies of that message publish are two publishes."""
+    """Return the headers without the stamp of an earlier publish.
+
+    A handler may pass on the headers of its message. What it publishes for two copies of that message must still count
+    as two publishes.
+    """
     for name, _ in headers.pairs:
-        if name == STAMP:
-            return Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in (STAMP, SEND)))
+        if name == STAMP_HEADER:
+            return Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in (STAMP_HEADER, SEND_HEADER)))
     return headers
 
 
-def _no_name(name: object, payload: object) -> str:
-    """Say what is wrong with the name. It is not quoted, because it may be the payload."""
+def _wrong_name_text(name: object, payload: object) -> str:
+    """Return the text of the error for a wrong name. It is not quoted, because it may be the payload."""
     shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
     text = f"the name to publish to is text and not empty, not {shown}"
     if inspect.isfunction(name):
-        return f"{text}: give the name that {name.__qualname__} subscribes to, as in publish({_name_for(name)!r}, ..)"
+        return (
+            f"{text}: give the name that {name.__qualname__} subscribes to, as in "
+            f"publish({_example_name_for(name)!r}, ..)"
+        )
     if isinstance(payload, str) and not isinstance(name, str):
         return f'{text}: the name comes first and the payload second, as in publish("orders", order)'
     if isinstance(name, PathLike | bytes) or hasattr(name, "get_secret_value"):
-        return text + as_text(name)
+        return text + text_remedy(name)
     return text
 
 
-def _name_for(handler: object) -> str:
+def _example_name_for(handler: object) -> str:
     """Return a name that `handler` subscribes to, or an example."""
-    return next((one.name for one in declarations(handler)), "orders")
+    return next((declaration.name for declaration in declarations(handler)), "orders")
 
 
 def encoding_error(error: Exception, name: str, message_id: str) -> PublishError:
     """Return the error of a publish whose codec has raised `error`. A custom codec may raise any exception."""
     if isinstance(error, CodecUnavailable):
         return Unavailable(f"the codec is unavailable: {error}", name=name, message_id=message_id)
-    why = f"the payload cannot be encoded: {error}"
-    if why.endswith("a coroutine has no encoding"):
-        why += "; await the call that returns the value"
-    elif why.endswith("a generator has no encoding"):
-        why += "; write list(..) around it, or use publish_many for one message per element"
-    elif why.endswith((" type has no encoding", "Meta has no encoding", "Metaclass has no encoding")):
-        why += "; this is a class, so call it to make an instance, as in Order(..)"
-    elif why.endswith("has no encoding"):
-        why += "; give its id or its plain fields instead, in a dict, dataclass, Struct or pydantic model"
-    return Rejected(why, name=name, message_id=message_id)
+    reason = f"the payload cannot be encoded: {error}"
+    if reason.endswith("a coroutine has no encoding"):
+        reason += "; await the call that returns the value"
+    elif reason.endswith("a generator has no encoding"):
+        reason += "; write list(..) around it, or use publish_many for one message per element"
+    elif reason.endswith((" type has no encoding", "Meta has no encoding", "Metaclass has no encoding")):
+        reason += "; this is a class, so call it to make an instance, as in Order(..)"
+    elif reason.endswith("has no encoding"):
+        reason += "; give its id or its plain fields instead, in a dict, dataclass, Struct or pydantic model"
+    return Rejected(reason, name=name, message_id=message_id)
 
 
-def _moves_a_letter(name: str, payload: object, body: bytes, message_id: str, headers: Headers) -> bool:
-    """Return whether a handler passes its dead letter on unchanged. It stays a letter, unless it goes to its origin.
+def _moves_dead_letter(name: str, payload: object, body: bytes, message_id: str, headers: Headers) -> bool:
+    """Return whether a handler passes its dead letter on unchanged. It stays a dead letter, unless it goes to its
+    origin.
 
-    A decoded value under a new id may be an event about the same order, which a pattern must not lose.
+    A decoded value under a new id may be an event about the same order, which a subscriber by pattern must not miss.
     """
-    slot = SLOT.get(None)
-    if slot is None or (place := headers.get(LETTER_TO)) is None or name == headers.get(ORIGIN):
+    worker = CURRENT_WORKER.get(None)
+    if worker is None or (dead_letter_queue := headers.get(LETTER_TO)) is None or name == headers.get(ORIGIN):
         return False
     if isinstance(payload, bytes | bytearray | memoryview):
-        return any(letter.name == place and letter.body == payload for letter in slot.messages)
-    return any((letter.name, letter.message_id, letter.body) == (place, message_id, body) for letter in slot.messages)
+        return any(message.name == dead_letter_queue and message.body == payload for message in worker.messages)
+    return any(
+        (message.name, message.message_id, message.body) == (dead_letter_queue, message_id, body)
+        for message in worker.messages
+    )
 
 
-def _users_headers(given: Headers | HeaderValues) -> Headers:
+def _convert_headers(headers: Headers | HeaderValues) -> Headers:
     """Convert the headers of a publish. Lazy text is rare, so it is evaluated only after it has been refused."""
     try:
-        return _without_stamp(Headers(given))
+        return _without_stamp(Headers(headers))
     except TypeError:
-        if not isinstance(given, Mapping | list | tuple):  # an iterator cannot be read again
+        if not isinstance(headers, Mapping | list | tuple):  # an iterator cannot be read again
             raise
-        pairs = given.items() if isinstance(given, Mapping) else given
-        return _without_stamp(Headers([(_evaluated(header), _evaluated(value)) for header, value in pairs]))
+        pairs = headers.items() if isinstance(headers, Mapping) else headers
+        return _without_stamp(
+            Headers([(_evaluate_lazy_text(header), _evaluate_lazy_text(value)) for header, value in pairs])
+        )
 
 
-def _check(options: dict[str, Any]) -> None:
+def _check_and_normalize(options: dict[str, Any]) -> None:
     """Check the options, and convert keys and ids to text, and times to seconds.
 
     `type(..) is` comes first, because it needs no call and almost always suffices.
@@ -199,46 +214,46 @@ def _check(options: dict[str, Any]) -> None:
             value = seconds_of(value)
             options[option] = value
             if (type(value) is not float and not isinstance(value, int | float)) or not 0 <= value < 10**9:
-                raise ValueError(no_delay(value))
+                raise ValueError(wrong_delay_text(value))
         elif option == "expires":
             value = seconds_of(value)
             options[option] = value
             if value is not None and (type(value) is bool or not isinstance(value, int | float) or not 0 < value < 1e9):
                 needed = "seconds from the due time, above 0 and less than 1e9, or None"
-                raise ValueError(f"expires={value!r}: {needed}{as_seconds(value)}")
+                raise ValueError(f"expires={value!r}: {needed}{seconds_remedy(value)}")
         elif option == "priority":
             if type(value) is not int and not isinstance(value, int):
                 raise ValueError(f"priority={value!r}: a whole number")
         elif option == "using":
             raise TypeError("using=: a request cannot wait for a commit, because its reply comes only after that")
-        elif option not in _KNOWN:
-            raise TypeError(f"a publish has no option {option!r}{_proposal(option)}")
+        elif option not in _KNOWN_OPTIONS:
+            raise TypeError(f"a publish has no option {option!r}{_suggest_option(option)}")
 
 
 def _text_of_id(option: str, value: object) -> str:
-    text = id_text(_evaluated(value) if option == "key" else value)
+    text = id_text(_evaluate_lazy_text(value) if option == "key" else value)
     if not isinstance(text, str):
-        advice = as_key(value) if option == "key" else as_text(value)
+        advice = key_remedy(value) if option == "key" else text_remedy(value)
         raise ValueError(f"{option}={value!r}: text, a whole number, a UUID, or None{advice}")
     return exact_text(text)
 
 
-def no_delay(value: object) -> str:
+def wrong_delay_text(value: object) -> str:
     """Return the text of the error for a wrong delay."""
-    return f"delay={value!r}: seconds from now, from 0 to less than 1e9 (31 years){as_seconds(value)}"
+    return f"delay={value!r}: seconds from now, from 0 to less than 1e9 (31 years){seconds_remedy(value)}"
 
 
-def _proposal(option: str) -> str:
-    if option in _ELSEWHERE:
-        return f"; {_ELSEWHERE[option]}"
-    return near(option, sorted(_KNOWN))
+def _suggest_option(option: str) -> str:
+    if option in _FOREIGN_OPTION_REMEDIES:
+        return f"; {_FOREIGN_OPTION_REMEDIES[option]}"
+    return near(option, sorted(_KNOWN_OPTIONS))
 
 
-_KNOWN = frozenset(PublishOptions.__annotations__)
-_FROM_MOMENT = "write delay=max(0, moment.timestamp() - time.time())"
-_ELSEWHERE = {
+_KNOWN_OPTIONS = frozenset(PublishOptions.__annotations__)
+_POINT_IN_TIME_REMEDY = "write delay=max(0, moment.timestamp() - time.time())"
+_FOREIGN_OPTION_REMEDIES = {
     "countdown": "here it is called 'delay'",
-    **dict.fromkeys(("eta", "at", "run_at", "run_after", "schedule_at"), _FROM_MOMENT),
+    **dict.fromkeys(("eta", "at", "run_at", "run_after", "schedule_at"), _POINT_IN_TIME_REMEDY),
     "task_id": "here it is called 'message_id'",
     "labels": "here it is called 'headers'",
     "rpc": "to wait for a reply, call request()",

@@ -23,9 +23,16 @@ import msgspec
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, Broadcast, is_broadcast
 from streamfw.contracts.limits import Limit
-from streamfw.util.conversions import member_value
+from streamfw.util.conversions import enum_value
 
-from .declaration import Declaration, SubscriberOptions, declare, note_marked, refuse_bare_mark, refuse_more_sources
+from .declaration import (
+    Declaration,
+    SubscriberOptions,
+    declare,
+    record_marked_handler,
+    refuse_bare_decorator,
+    refuse_extra_sources,
+)
 
 __all__ = ["Router", "joined_options", "prefixed"]
 
@@ -41,15 +48,17 @@ class Router:
     """
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
-        prefix = member_value(prefix)
-        given: object = prefix
-        if not isinstance(given, str):
+        prefix = enum_value(prefix)
+        unchecked: object = prefix
+        if not isinstance(unchecked, str):
             raise TypeError(
-                f"the first argument of Router is a prefix for names, not {type(given).__name__}: add handlers with "
+                f"the first argument of Router is a prefix for names, not {type(unchecked).__name__}: add handlers "
+                "with "
                 '@router.subscriber("a name"), and other routers with router.include(other)'
             )
         self.prefix = prefix
         self._options: dict[str, Any] = dict(options)
+        # Each handler, with its source and its own options.
         self._marked: list[tuple[Callable[..., Any], object, dict[str, Any]]] = []
         self._included: list[Router] = []
         self._listeners: list[WeakMethod[Listener]] = []
@@ -58,13 +67,13 @@ class Router:
         self, source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]
     ) -> Callable[[F], F]:
         """Mark a function as this router's handler of `source`. See `streamfw.subscriber` for the options."""
-        refuse_bare_mark(source)
-        refuse_more_sources(more)
+        refuse_bare_decorator(source)
+        refuse_extra_sources(more)
 
         def mark(handler: F) -> F:
             self._marked.append((handler, source, dict(options)))
-            note_marked(handler)
-            self._tell(handler)
+            record_marked_handler(handler)
+            self._notify_listeners(handler)
             return handler
 
         return mark
@@ -72,29 +81,32 @@ class Router:
     def include(self, *routers: Router) -> None:
         """Include the subscribers of `routers`. Raises `ValueError` if a router would include itself."""
         for router in routers:
-            given: object = router
-            if not isinstance(given, Router):
+            unchecked: object = router
+            if not isinstance(unchecked, Router):
                 raise TypeError(
-                    f"include takes routers, not {type(given).__name__}: add a handler with "
+                    f"include takes routers, not {type(unchecked).__name__}: add a handler with "
                     '@router.subscriber("a name"), or give it to App(..)'
                 )
             if router is self or router.reaches(self):
                 raise ValueError(f"{router!r} includes {self!r} already: routers cannot contain each other")
             self._included.append(router)
-            router._listen(self._tell)
+            router._listen(self._notify_listeners)
             for declaration in router.declarations():
-                self._tell(declaration.handler)
+                self._notify_listeners(declaration.handler)
 
     def _listen(self, listener: Listener) -> None:
         """Call the method `listener` with each handler that is added later, here or in an included router. This does
         not keep the method's object alive."""
-        self._listeners = [*(one for one in self._listeners if one() is not None), WeakMethod(listener)]
+        self._listeners = [
+            *(reference for reference in self._listeners if reference() is not None),
+            WeakMethod(listener),
+        ]
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy belongs to no app, so it has no listeners."""
         return {**vars(self), "_listeners": []}
 
-    def _tell(self, handler: Callable[..., Any]) -> None:
+    def _notify_listeners(self, handler: Callable[..., Any]) -> None:
         for reference in self._listeners:
             if (listener := reference()) is not None:
                 listener(handler)
@@ -106,41 +118,45 @@ class Router:
     def declarations(self, prefix: str = "", options: Mapping[str, Any] | None = None) -> list[Declaration]:
         """Return all declarations of this router and the included ones, with prefixes and options."""
         prefix = prefix + self.prefix
-        shared = joined_options(options or {}, self._options)
-        found = [
-            declare(handler, prefixed(source, prefix), joined_options(shared, own))
-            for handler, source, own in self._marked
+        defaults = joined_options(options or {}, self._options)
+        collected = [
+            declare(handler, prefixed(source, prefix), joined_options(defaults, own_options))
+            for handler, source, own_options in self._marked
         ]
         for router in self._included:
-            found.extend(router.declarations(prefix, shared))
-        return found
+            collected.extend(router.declarations(prefix, defaults))
+        return collected
 
     def __repr__(self) -> str:
         return f"Router({self.prefix!r})"
 
 
 def joined_options(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of something inside a router."""
+    """Return the options of a subscriber or router inside another router.
+
+    Inner options override outer ones, but `middleware` and `dependencies` are concatenated.
+    """
     joined = {**outer, **inner}
-    if "limit" in outer and "limit" not in inner:  # a default for each subscriber; the same object would be shared
-        given = outer["limit"] if isinstance(outer["limit"], list | tuple) else [outer["limit"]]
-        own = [copy(one) if isinstance(one, Limit) and not one.shared else one for one in given]
-        joined["limit"] = own if given is outer["limit"] else own[0]
+    # The limit is a default for each subscriber. They would share the same object, so it is copied.
+    if "limit" in outer and "limit" not in inner:
+        limits = outer["limit"] if isinstance(outer["limit"], list | tuple) else [outer["limit"]]
+        copies = [copy(limit) if isinstance(limit, Limit) and not limit.shared else limit for limit in limits]
+        joined["limit"] = copies if limits is outer["limit"] else copies[0]
     for option in ("middleware", "dependencies"):
         if outer.get(option) and inner.get(option):
-            wrong = [one for one in (outer[option], inner[option]) if not isinstance(one, Iterable)]
-            joined[option] = wrong[0] if wrong else [*outer[option], *inner[option]]  # reported at build
+            not_iterable = [value for value in (outer[option], inner[option]) if not isinstance(value, Iterable)]
+            joined[option] = not_iterable[0] if not_iterable else [*outer[option], *inner[option]]  # reported at build
     return joined
 
 
 def prefixed(source: object, prefix: str) -> object:
     """Return `source` with the prefixed name. The build reports a source object without a name."""
-    source = member_value(source)
+    source = enum_value(source)
     if isinstance(source, str) and is_broadcast(source):
         return Broadcast(prefix + source.removeprefix(BROADCAST_PREFIX))
     if isinstance(source, str):
         return prefix + source
-    name = member_value(getattr(source, "name", None))
+    name = enum_value(getattr(source, "name", None))
     if prefix and isinstance(source, msgspec.Struct) and isinstance(name, str):
         return msgspec.structs.replace(source, name=prefix + name)
     return source

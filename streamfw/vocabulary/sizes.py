@@ -24,6 +24,6 @@ def check_sizes(message: Outgoing) -> None:
     }
     for part, size in sizes.items():
         if size > LONGEST:
-            why = f"the length of its {part} is {size:,}, and the limit is {LONGEST:,}; put large data into the body"
-            over = size - LONGEST if part == "headers" else 0
-            raise TooLarge(why, name=message.name[:255], message_id=message.message_id[:255], headers_over=over)
+            reason = f"the length of its {part} is {size:,}, and the limit is {LONGEST:,}; put large data into the body"
+            excess = size - LONGEST if part == "headers" else 0
+            raise TooLarge(reason, name=message.name[:255], message_id=message.message_id[:255], headers_over=excess)

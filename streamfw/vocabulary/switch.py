@@ -16,7 +16,7 @@ from streamfw.outcome import Outcome
 from streamfw.util.functions import is_async, name_of
 
 from .cases import IN_SWITCHES, OTHERWISE, By, Case, Cases, is_outcome
-from .declaration import CaseOptions, Declaration, SubscriberOptions, declare, note_marked, source_name
+from .declaration import CaseOptions, Declaration, SubscriberOptions, declare, record_marked_handler, source_name
 from .router import Router, joined_options, prefixed
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -51,9 +51,10 @@ class Switch(Router):
         self._name = re.sub(r"\W+", "_", name).strip("_") or "switch"
         self._cases: list[Case] = []
         caller = getattr(sys, "_getframe")(1)  # noqa: B009 - type checkers refuse the private name
-        self._async_stand_in = _stand_in(_async_template, self._name, caller)
-        self._blocking_stand_in = _stand_in(_blocking_template, self._name, caller)
-        note_marked(self._async_stand_in)
+        # These two stand for the switch's handler. `declarations` chooses one of them.
+        self._async_stand_in = _placeholder_handler(_async_template, self._name, caller)
+        self._blocking_stand_in = _placeholder_handler(_blocking_template, self._name, caller)
+        record_marked_handler(self._async_stand_in)
 
     def case(
         self, value: str | int | Enum | None, /, *more: str | int | Enum | None, **options: Unpack[CaseOptions]
@@ -62,16 +63,18 @@ class Switch(Router):
 
         The function itself is returned. The options override those of the switch.
         """
-        given: object = value
-        if isinstance(given, FunctionType):
-            raise TypeError(f'a case needs the type that it handles: write .case("a type") above {name_of(given)}')
+        unchecked: object = value
+        if isinstance(unchecked, FunctionType):
+            raise TypeError(f'a case needs the type that it handles: write .case("a type") above {name_of(unchecked)}')
 
         def mark(handler: F) -> F:
-            for one in (value, *more):
-                self._cases.append(Case(one.value if isinstance(one, Enum) else one, handler, options))
+            for case_value in (value, *more):
+                self._cases.append(
+                    Case(case_value.value if isinstance(case_value, Enum) else case_value, handler, options)
+                )
             if isinstance(handler, FunctionType):
                 IN_SWITCHES.add(handler)
-            self._tell(handler)
+            self._notify_listeners(handler)
             return handler
 
         return mark
@@ -90,11 +93,11 @@ class Switch(Router):
         if callable(self._otherwise) and not is_outcome(self._otherwise):
             cases.append(Case(OTHERWISE, self._otherwise, {}))
         all_async = all(is_async(case.handler) for case in cases)
-        stand_in = self._async_stand_in if all_async else self._blocking_stand_in
+        placeholder = self._async_stand_in if all_async else self._blocking_stand_in
 
         options = joined_options(options or {}, self._options)
         switch = Cases(self, self._name, self._by, cases, self._otherwise, "transactional" in options)
-        return [msgspec.structs.replace(declare(stand_in, prefixed(self._source, prefix), options), switch=switch)]
+        return [msgspec.structs.replace(declare(placeholder, prefixed(self._source, prefix), options), switch=switch)]
 
     def __repr__(self) -> str:
         return f"Switch({self._source!r})"
@@ -106,10 +109,11 @@ async def _async_template() -> None: ...
 def _blocking_template() -> None: ...
 
 
-def _stand_in(template: Callable[[], object], name: str, caller: FrameType) -> FunctionType:
+def _placeholder_handler(template: Callable[[], object], name: str, caller: FrameType) -> FunctionType:
     """Return the function that represents a switch wherever a subscriber is known by its handler. It is never called.
 
-    It has the switch's name, module and line. Its kind tells whether the subscriber runs blocking code.
+    It has the switch's name, module and line. Whether it is `def` or `async def` shows whether the subscriber runs
+    blocking code.
     """
     code = template.__code__.replace(
         co_name=name, co_qualname=name, co_filename=caller.f_code.co_filename, co_firstlineno=caller.f_lineno

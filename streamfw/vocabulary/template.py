@@ -12,14 +12,15 @@ from uuid import UUID
 import msgspec
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
-from streamfw.util.conversions import member_value, set_values
+from streamfw.util.conversions import enum_value, unwrap_enum_fields
 
-VALUES: Final[ContextVar[Mapping[str, str]]] = ContextVar("streamfw_template_values")
+TEMPLATE_VALUES: Final[ContextVar[Mapping[str, str]]] = ContextVar("streamfw_template_values")
 """The values of the subscription that the running worker belongs to."""
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")
-_LETTER: Final = "[A-Za-z0-9_-]"  # has no special meaning on any broker
-_VALUE: Final = f"{_LETTER}{{1,100}}"
-_ENDINGS: Final = ("dead", "retry", "delay", "kept")  # of the names that streamfw derives from a subscriber's name
+_SAFE_CHARACTER: Final = "[A-Za-z0-9_-]"  # has no special meaning on any broker
+_VALUE_PATTERN: Final = f"{_SAFE_CHARACTER}{{1,100}}"
+# Of the names that streamfw derives from a subscriber's name.
+_RESERVED_SUFFIXES: Final = ("dead", "retry", "delay", "kept")
 
 
 class Template(msgspec.Struct, frozen=True):
@@ -29,7 +30,7 @@ class Template(msgspec.Struct, frozen=True):
     name: str
 
     def __post_init__(self) -> None:
-        set_values(self, "name")
+        unwrap_enum_fields(self, "name")
 
 
 def placeholders_in(name: str) -> list[str]:
@@ -37,9 +38,9 @@ def placeholders_in(name: str) -> list[str]:
     return _PLACEHOLDER.findall(name)
 
 
-def filled(name: str, values: Mapping[str, str]) -> str:
+def fill_placeholders(name: str, values: Mapping[str, str]) -> str:
     """Return a name with these values. A placeholder without a value only loses its braces."""
-    return _PLACEHOLDER.sub(lambda found: values.get(found[1], found[1]), name)
+    return _PLACEHOLDER.sub(lambda match: values.get(match[1], match[1]), name)
 
 
 def shape_of(template: Template) -> str:
@@ -50,35 +51,38 @@ def shape_of(template: Template) -> str:
 def values_in(name: str, template: Template) -> dict[str, str] | None:
     """Return the values with which a template gives `name`, or None."""
     fixed_parts = _PLACEHOLDER.split(template.name)[::2]
-    found = re.fullmatch(f"({_VALUE})".join(map(re.escape, fixed_parts)), name)
-    if found is None or any(value in _ENDINGS for value in found.groups()):
+    match = re.fullmatch(f"({_VALUE_PATTERN})".join(map(re.escape, fixed_parts)), name)
+    if match is None or any(value in _RESERVED_SUFFIXES for value in match.groups()):
         return None
-    return dict(zip(placeholders_in(template.name), found.groups(), strict=True))
+    return dict(zip(placeholders_in(template.name), match.groups(), strict=True))
 
 
 def text_of_value(placeholder: str, value: object) -> str:
     """Return a value as a part of a name. Raises `TypeError` or `ValueError`."""
-    value = member_value(value)
+    value = enum_value(value)
     if isinstance(value, bool) or not isinstance(value, str | int | UUID):
         raise TypeError(f"{placeholder}= takes text, a whole number or a UUID, not {type(value).__name__}")
     text = str.__str__(value) if isinstance(value, str) else str(value)  # `str` would give an enum's name
-    if not re.fullmatch(_VALUE, text):
+    if not re.fullmatch(_VALUE_PATTERN, text):
         raise ValueError(f"{placeholder}={text!r:.120}: a value has 1 to 100 ASCII letters, digits, '_' and '-'")
-    if text in _ENDINGS:
+    if text in _RESERVED_SUFFIXES:
         raise ValueError(f"{placeholder}={text!r}: streamfw uses this word in its own names: choose another value")
     return text
 
 
-def fits_value(kind: object) -> bool:
-    """Return whether a parameter of this type can take a value."""
-    return not isinstance(kind, type) or issubclass(kind, str | int | UUID | Enum)
+def can_take_value(parameter_type: object) -> bool:
+    """Return whether a parameter of this type can take the value of a placeholder."""
+    return not isinstance(parameter_type, type) or issubclass(parameter_type, str | int | UUID | Enum)
 
 
-def value_as(placeholder: str, kind: object, values: Mapping[str, str] | None = None) -> object:
-    """Return a value in the type of its parameter. By default, it is that of the running worker."""
-    text = (values or VALUES.get())[placeholder]
+def convert_value(placeholder: str, parameter_type: object, values: Mapping[str, str] | None = None) -> object:
+    """Return a placeholder's value, converted to the type of its parameter. Raises `ValueError`.
+
+    By default, `values` are those of the running worker's subscription.
+    """
+    text = (values or TEMPLATE_VALUES.get())[placeholder]
     try:
-        value: object = msgspec.convert(text, kind, strict=False)
+        value: object = msgspec.convert(text, parameter_type, strict=False)
     except msgspec.ValidationError as error:
         raise ValueError(f"{placeholder}={text!r} does not fit the handler's parameter: {error}") from None
     if type(value) is int and str(value) != text:  # The handler would take "1e3" for the tenant 1000.
@@ -104,5 +108,5 @@ def template_mistakes(template: Template) -> Iterator[str]:
         yield 'a value could name any queue of the broker: add a fixed part, as in Template("orders.{tenant}")'
     elif len(set(placeholders)) < len(placeholders):
         yield "the Template has a placeholder twice: remove one"
-    elif any(re.fullmatch(f"{_LETTER}*", part) for part in fixed_parts[1:-1]):
+    elif any(re.fullmatch(f"{_SAFE_CHARACTER}*", part) for part in fixed_parts[1:-1]):
         yield "different values could give the same name: put a dot between the placeholders"

@@ -24,52 +24,63 @@ from streamfw_kafka.protocol.requests import Request
 
 log = logging.getLogger("streamfw.kafka")
 
-SEE_GROUPS: Final = "grant Describe on the cluster and on all groups"
-_KEPT: Final = 60.0  # seconds that the answer stays valid; the server logs each refusal
-_ANY = 1
-_LITERAL = 3
-_CLUSTER = 4
+GROUP_RIGHTS_HINT: Final = "grant Describe on the cluster and on all groups"
+_CACHE_SECONDS: Final = 60.0  # how long the response stays valid; the server logs each refusal
+_ACL_ANY = 1  # as an operation or a permission type
+_PATTERN_TYPE_LITERAL = 3
+_RESOURCE_TYPE_CLUSTER = 4
 
 
-class _RulesRequest(Request[DescribeAclsRequest_v1]):  # type: ignore[misc, unused-ignore]
-    """Asks for the rules of a user who has none."""
+class _AclProbeRequest(Request[DescribeAclsRequest_v1]):  # type: ignore[misc, unused-ignore]
+    """A DescribeAcls request for a user who has no rules. Only the error code of the response matters."""
 
     API_KEY: ClassVar[int] = 29
 
     def build(self, request_struct_class: type[DescribeAclsRequest_v1]) -> DescribeAclsRequest_v1:
-        return request_struct_class(_CLUSTER, "kafka-cluster", _LITERAL, "User:streamfw-probe", None, _ANY, _ANY)
+        return request_struct_class(
+            _RESOURCE_TYPE_CLUSTER,
+            "kafka-cluster",
+            _PATTERN_TYPE_LITERAL,
+            "User:streamfw-probe",
+            None,
+            _ACL_ANY,
+            _ACL_ANY,
+        )
 
 
-class Access:
-    """Tells which answers are complete. Its questions raise `BrokerError`."""
+class AccessProbe:
+    """Finds out whether the server's responses are complete for this user. Its queries raise `BrokerError`."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._code = 0
-        self._until = -math.inf
+        self._error_code = 0
+        self._cached_until = -math.inf
         self._warned: set[str] = set()
 
-    async def is_open(self) -> bool:
+    async def is_unrestricted(self) -> bool:
         """Return whether the cluster is known to have no access rules, so that every answer is complete."""
-        return bool(await self._answer() == SecurityDisabled.errno)
+        return bool(await self._probe_error_code() == SecurityDisabled.errno)
 
     async def lists_all_groups(self) -> bool:
         """Return whether ListGroups is known to be complete."""
-        return await self._answer() in (0, SecurityDisabled.errno)
+        return await self._probe_error_code() in (0, SecurityDisabled.errno)
 
-    def warn(self, text: str) -> None:
-        """Log a consequence of missing rights once, because a dashboard repeats its questions."""
+    def warn_once(self, text: str) -> None:
+        """Log a consequence of missing rights once, because a dashboard repeats its queries."""
         if text not in self._warned:
             self._warned.add(text)
             log.warning("Kafka: %s", text)
 
-    async def _answer(self) -> int:
-        if time.monotonic() >= self._until:
+    async def _probe_error_code(self) -> int:
+        """Return the error code of DescribeAcls, which is cached. 0 means that the user may describe the cluster."""
+        if time.monotonic() >= self._cached_until:
             try:
-                self._code = (await self._nodes.ask(_RulesRequest(), "asking for this user's rights")).error_code
+                self._error_code = (
+                    await self._nodes.send_request(_AclProbeRequest(), "asking for this user's rights")
+                ).error_code
             except BrokerRefused as error:
                 if not isinstance(error.__cause__, IncompatibleBrokerVersion | NotImplementedError):
                     raise
-                self._code = ClusterAuthorizationFailedError.errno  # a managed server may have rules of its own
-            self._until = time.monotonic() + _KEPT
-        return self._code
+                self._error_code = ClusterAuthorizationFailedError.errno  # a managed server may have rules of its own
+            self._cached_until = time.monotonic() + _CACHE_SECONDS
+        return self._error_code

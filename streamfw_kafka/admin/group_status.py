@@ -1,7 +1,7 @@
 """Status of consumer groups: how far each has read, and what holds it back.
 
-Only a process itself knows which of its messages are open. So it stores these facts with each commit, in the text that
-Kafka keeps beside a committed offset ("metadata"):
+Only a process itself knows which of its messages are open, that is, fetched and not yet settled. So it stores these
+facts with each commit, in the text that Kafka keeps beside a committed offset ("metadata"):
 
     open=3 read=5100 due=1764500400 since=1764496800
 
@@ -23,12 +23,14 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_kafka.protocol.attempts import AttemptNotes
 from streamfw_kafka.protocol.finished import finished_in
 
-from .access import SEE_GROUPS
-from .cluster import Cluster, Group, Leaders
+from .access import GROUP_RIGHTS_HINT
+from .cluster import Cluster, GroupDescription, Leaders
 
-SELECTIVE: Final = "only=1"
-"""A word beside each commit: the member passes over the requeued dead letters of other groups."""
-SOME_HIDDEN: Final = f"access rules may hide groups from this user, so a topic may have further readers; {SEE_GROUPS}"
+SELECTIVE_WORD: Final = "only=1"
+"""A word beside each commit: the member skips the requeued dead letters of other groups."""
+HIDDEN_GROUPS_WARNING: Final = (
+    f"access rules may hide groups from this user, so a topic may have further readers; {GROUP_RIGHTS_HINT}"
+)
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):
@@ -38,7 +40,7 @@ class PartitionStatus(msgspec.Struct, frozen=True):
     - `mark`: all messages below this offset are settled. `read_to`: the next offset to read.
     - `open`: the number of unsettled messages. `blocking`: the oldest of them, `since` when it has been that (seconds
       since 1970). None: nothing is open.
-    - `end`: the end of the partition as last heard (None: unknown). `lag`: the distance from `mark` to there.
+    - `end`: the end of the partition as last reported (None: unknown). `lag`: the distance from `mark` to there.
     """
 
     topic: str
@@ -72,8 +74,8 @@ class GroupPartition(msgspec.Struct, frozen=True):
       since 1970), at the time of the last commit.
     - `finished`: the messages behind `committed` that were finished or discarded, and so will not come again.
     - `pausing`: the messages behind `committed` whose retry is not due yet.
-    - `untried`: the first unfinished offset that has had no pause. `waits_since`: the earliest end of a pause that is
-      over (seconds since 1970). None: unknown, or there is none.
+    - `untried`: the first unfinished offset that has had no retry delay. `waits_since`: the earliest end of a delay
+      that is over (seconds since 1970). None: unknown, or there is none.
     """
 
     topic: str
@@ -104,8 +106,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     partitions: tuple[GroupPartition, ...]
 
 
-class Facts(msgspec.Struct, frozen=True):
-    """The facts that were stored beside a committed offset."""
+class CommitFacts(msgspec.Struct, frozen=True):
+    """The facts that were stored beside a committed offset. The module's docstring explains them."""
 
     open: int
     read_to: int | None = None
@@ -113,45 +115,48 @@ class Facts(msgspec.Struct, frozen=True):
     due: float | None = None
 
 
-def read_facts(text: str) -> Facts | None:
+def parse_commit_facts(text: str) -> CommitFacts | None:
     """Return the facts in the text beside a committed offset, or None if streamfw did not write it."""
     pairs = dict(word.split("=", 1) for word in text.split() if "=" in word)
     numbers = {name: int(value) for name, value in pairs.items() if value.isdecimal() and len(value) < 19}
     if "open" not in numbers:
         return None
-    return Facts(numbers["open"], numbers.get("read"), numbers.get("since"), numbers.get("due"))
+    return CommitFacts(numbers["open"], numbers.get("read"), numbers.get("since"), numbers.get("due"))
 
 
 async def read_status(cluster: Cluster, names: Sequence[str] | None) -> list[GroupStatus]:
     """Return the status of these groups, or of all visible ones (None). Warns if some may be hidden. Raises a
     `BrokerError`."""
-    described: list[Group] = []
+    described: list[GroupDescription] = []
     committed: list[Mapping[TopicPartition, tuple[int, str]]] = []
     if names is None and not await cluster.access.lists_all_groups():
-        cluster.access.warn(SOME_HIDDEN)
-    for name in await cluster.groups() if names is None else dict.fromkeys(names):
+        cluster.access.warn_once(HIDDEN_GROUPS_WARNING)
+    for name in await cluster.group_names() if names is None else dict.fromkeys(names):
         try:
-            group = await cluster.group(name)
+            group = await cluster.describe_group(name)
             commits = await cluster.committed_with_text(name)
         except BrokerRefused as error:
             if names is not None or not error.of_rights:
                 raise
-            cluster.access.warn(SOME_HIDDEN)
+            cluster.access.warn_once(HIDDEN_GROUPS_WARNING)
             continue
         described.append(group)
         committed.append(commits)
-    held = [{tp: member.member_id for member in group.members for tp in member.partitions} for group in described]
-    ends = await _ends(cluster, {tp for places in (*committed, *held) for tp in places})
-    return [_status(group, offsets, has, ends) for group, offsets, has in zip(described, committed, held, strict=True)]
+    owners = [{tp: member.member_id for member in group.members for tp in member.partitions} for group in described]
+    ends = await _existing_ends(cluster, {tp for by_partition in (*committed, *owners) for tp in by_partition})
+    return [
+        _group_status(group, offsets, group_owners, ends)
+        for group, offsets, group_owners in zip(described, committed, owners, strict=True)
+    ]
 
 
 async def sees_all_groups(cluster: Cluster) -> bool:
     """Return whether this user is known to see the offsets of every group. Raises a `BrokerError`."""
-    if await cluster.access.is_open():
+    if await cluster.access.is_unrestricted():
         return True
     if not await cluster.access.lists_all_groups():
         return False
-    for name in await cluster.groups():
+    for name in await cluster.group_names():
         if await is_hidden(cluster, name):
             return False
     return True
@@ -160,7 +165,7 @@ async def sees_all_groups(cluster: Cluster) -> bool:
 async def is_hidden(cluster: Cluster, group: str) -> bool:
     """Return whether this user may not describe a group. Raises a `BrokerError`."""
     try:
-        await cluster.committed(group, ())
+        await cluster.committed_offsets(group, ())
     except BrokerRefused as error:
         if not error.of_rights:
             raise
@@ -170,32 +175,39 @@ async def is_hidden(cluster: Cluster, group: str) -> bool:
 
 def lag_detail(groups: Sequence[GroupStatus]) -> Detail:
     """Return the partitions of these groups as a table, the largest lag first."""
-    hosts = {one.member_id: f"{one.client_id} at {one.host.lstrip('/')}" for group in groups for one in group.members}
-    found = sorted(((group.group, one) for group in groups for one in group.partitions), key=lambda x: -(x[1].lag or 0))
+    hosts = {
+        member.member_id: f"{member.client_id} at {member.host.lstrip('/')}"
+        for group in groups
+        for member in group.members
+    }
+    by_lag = sorted(
+        ((group.group, partition) for group in groups for partition in group.partitions),
+        key=lambda pair: -(pair[1].lag or 0),
+    )
     rows = [
         (
-            one.topic,
+            partition.topic,
             group,
-            hosts.get(one.member or "", "none"),
-            one.partition,
-            one.lag,
-            one.committed,
-            one.end,
-            one.blocking,
+            hosts.get(partition.member or "", "none"),
+            partition.partition,
+            partition.lag,
+            partition.committed,
+            partition.end,
+            partition.blocking,
         )
-        for group, one in found
+        for group, partition in by_lag
     ]
     columns = ("topic", "group", "member", "partition", "lag", "committed", "end", "oldest open offset")
     return Detail(title="Lag by partition", columns=columns, rows=rows)
 
 
-async def _ends(cluster: Cluster, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+async def _existing_ends(cluster: Cluster, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """Return the ends of the partitions that exist."""
     names = {tp.topic for tp in partitions}
-    leaders = await cluster.look(names, strict=False) if names else {}
-    there = [tp for tp in partitions if _has_leader(leaders.get(tp.topic), tp.partition)]
+    leaders = await cluster.fetch_leaders(names, strict=False) if names else {}
+    with_leader = [tp for tp in partitions if _has_leader(leaders.get(tp.topic), tp.partition)]
     try:
-        return await cluster.latest(there, strict=False)
+        return await cluster.latest_offsets(with_leader, strict=False)
     except BrokerUnavailable:  # a leader has moved; the other facts are still useful
         return {}
 
@@ -204,58 +216,67 @@ def _has_leader(leaders: Leaders | None, number: int) -> bool:
     return leaders is not None and number < len(leaders) and leaders[number] != -1
 
 
-def _status(
-    group: Group,
+def _group_status(
+    group: GroupDescription,
     committed: Mapping[TopicPartition, tuple[int, str]],
-    held: Mapping[TopicPartition, str],
+    owners: Mapping[TopicPartition, str],
     ends: Mapping[TopicPartition, int],
 ) -> GroupStatus:
-    members = tuple(GroupMember(m.member_id, m.client_id, m.host, len(m.partitions)) for m in group.members)
+    members = tuple(
+        GroupMember(member.member_id, member.client_id, member.host, len(member.partitions)) for member in group.members
+    )
     partitions = (
-        _partition(group.name, tp, held.get(tp), ends.get(tp), *committed.get(tp, (None, "")))
-        for tp in {*committed, *held}
+        _partition_status(group.name, tp, owners.get(tp), ends.get(tp), *committed.get(tp, (None, "")))
+        for tp in {*committed, *owners}
     )
     return GroupStatus(
-        group.name, group.state, members, tuple(sorted(partitions, key=lambda one: (one.topic, one.partition)))
+        group.name,
+        group.state,
+        members,
+        tuple(sorted(partitions, key=lambda partition: (partition.topic, partition.partition))),
     )
 
 
-def _partition(
+def _partition_status(
     group: str, tp: TopicPartition, member: str | None, end: int | None, offset: int | None, text: str
 ) -> GroupPartition:
     lag = None if end is None or offset is None else max(0, end - offset)
     retry = tp.topic.endswith(f".{group}.retry")
     finished = 0 if offset is None else finished_in(text, offset).count("0")
-    known = GroupPartition(tp.topic, tp.partition, member, end, offset, lag, retry=retry, finished=finished)
-    facts = read_facts(text)
+    status = GroupPartition(tp.topic, tp.partition, member, end, offset, lag, retry=retry, finished=finished)
+    facts = parse_commit_facts(text)
     if facts is None:
-        return known
-    known = msgspec.structs.replace(known, open=facts.open, read_to=facts.read_to)
+        return status
+    status = msgspec.structs.replace(status, open=facts.open, read_to=facts.read_to)
     if facts.due is not None:  # retry topics may have any name
-        known = msgspec.structs.replace(known, retry=True)
+        status = msgspec.structs.replace(status, retry=True)
     if facts.open:
-        known = msgspec.structs.replace(known, blocking=offset, since=facts.since, due=facts.due)
-    return _with_pauses(known, offset or 0, text)
+        status = msgspec.structs.replace(status, blocking=offset, since=facts.since, due=facts.due)
+    return _with_retry_delays(status, offset or 0, text)
 
 
-def _with_pauses(partition: GroupPartition, offset: int, text: str) -> GroupPartition:
-    """Add what the text beside a committed offset says about the pauses of retries."""
+def _with_retry_delays(partition: GroupPartition, offset: int, text: str) -> GroupPartition:
+    """Add what the text beside a committed offset says about the delays of retries."""
     notes = AttemptNotes(text, offset, "")
-    ends = {at: notes.end_of_pause(at) for at in notes.by_offset if notes.end_of_pause(at)}
-    pausing = [at for at in notes.by_offset if notes.pause_left(at)]
-    past_ends = [end for at, end in ends.items() if not notes.pause_left(at)]
+    delay_ends = {
+        retry_offset: notes.retry_due_at(retry_offset)
+        for retry_offset in notes.by_offset
+        if notes.retry_due_at(retry_offset)
+    }
+    pausing = [retry_offset for retry_offset in notes.by_offset if notes.delay_left(retry_offset)]
+    past_ends = [end for retry_offset, end in delay_ends.items() if not notes.delay_left(retry_offset)]
     return msgspec.structs.replace(
         partition,
         pausing=len(pausing),
-        untried=_first_untried(offset, text, ends),
+        untried=_first_untried(offset, text, delay_ends),
         waits_since=min(past_ends, default=None),
     )
 
 
-def _first_untried(committed: int, text: str, paused: Container[int]) -> int:
-    """Return the first offset that is not finished and has had no pause."""
+def _first_untried(committed: int, text: str, delayed: Container[int]) -> int:
+    """Return the first offset that is not finished and has had no retry delay."""
     digits = finished_in(text, committed)
     offset = committed
-    while offset in paused or digits.startswith("0", offset - committed):
+    while offset in delayed or digits.startswith("0", offset - committed):
         offset += 1
     return offset

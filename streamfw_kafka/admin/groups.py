@@ -22,12 +22,12 @@ from streamfw_kafka.protocol.nodes import by_topic
 from streamfw_kafka.protocol.requests import DeleteGroupsRequest, Request, RequestStruct
 
 from .cluster import Cluster, MissingTopic, topic_name_mistake
-from .mirrors import SUFFIX, in_use, mirrors_or_warning, retire_mirrors
+from .mirrors import MIRROR_SUFFIX, mirrors_in_use, read_mirrors_or_warn, retire_mirrors
 
-_SUBSCRIBED: Final = 86  # GROUP_SUBSCRIBED_TO_TOPIC
+_GROUP_SUBSCRIBED_TO_TOPIC: Final = 86  # an error code
 
 
-class Moved(msgspec.Struct, frozen=True):
+class MovedOffset(msgspec.Struct, frozen=True):
     """A partition whose committed offset was moved. `before` is None if it had none."""
 
     topic: str
@@ -36,35 +36,35 @@ class Moved(msgspec.Struct, frozen=True):
     after: int
 
 
-async def near_group(cluster: Cluster, name: str) -> str:
+async def suggest_groups(cluster: Cluster, name: str) -> str:
     """Return ``; near it: 'shop'`` for an error message, or an empty string if no group has a similar name."""
     try:
-        close = difflib.get_close_matches(name, await cluster.groups(), n=3)
+        similar = difflib.get_close_matches(name, await cluster.group_names(), n=3)
     except BrokerError:
         return ""
-    return f"; near it: {', '.join(map(repr, close))}" if close else ""
+    return f"; near it: {', '.join(map(repr, similar))}" if similar else ""
 
 
 # -- moving offsets
 
 
-async def offsets_of(
+async def resolve_position(
     cluster: Cluster, to: Position, partitions: Collection[TopicPartition]
 ) -> dict[TopicPartition, int]:
     """Return the offsets of a position in these partitions. Partitions that a mapping does not name are left out. A
     time after the last record means the end. Raises a `BrokerError`."""
     if to == "earliest":
-        return await cluster.earliest(partitions)
+        return await cluster.earliest_offsets(partitions)
     if isinstance(to, Mapping):
         return {tp: to[tp.partition] for tp in partitions if tp.partition in to}
-    ends = await cluster.latest(partitions)
+    ends = await cluster.latest_offsets(partitions)
     if not isinstance(to, datetime):
         return ends
-    found = await cluster.at(partitions, to.timestamp())
-    return {tp: end if (offset := found.get(tp)) is None else offset for tp, end in ends.items()}
+    at_time = await cluster.at(partitions, to.timestamp())
+    return {tp: end if (offset := at_time.get(tp)) is None else offset for tp, end in ends.items()}
 
 
-async def seek_group(cluster: Cluster, group: str, topic: str, to: Position, new: bool = True) -> list[Moved]:
+async def seek_group(cluster: Cluster, group: str, topic: str, to: Position, new: bool = True) -> list[MovedOffset]:
     """Move the offsets of a stopped group in one topic. With `new`, the group is created if it does not exist.
 
     Raises `BrokerRefused` if the group has members, if a partition or offset does not exist, or if the group does not
@@ -76,36 +76,39 @@ async def seek_group(cluster: Cluster, group: str, topic: str, to: Position, new
     partitions = await partitions_of(cluster, topic)
     if isinstance(to, Mapping):
         await _check_offsets(cluster, topic, to, partitions)
-    mirrors = await mirrors_or_warning(cluster, group, topic)
-    if in_use(mirrors) or group.endswith(SUFFIX):
+    mirrors = await read_mirrors_or_warn(cluster, group, topic)
+    if mirrors_in_use(mirrors) or group.endswith(MIRROR_SUFFIX):
         raise BrokerRefused(f"Kafka: group {group!r} of {topic!r} is a shared group: move it with App.seek")
-    await _check_idle(cluster, group, new)
-    wanted = await offsets_of(cluster, to, partitions)
-    before = await cluster.committed(group, partitions)
+    await _check_no_members(cluster, group, new)
+    offsets = await resolve_position(cluster, to, partitions)
+    before = await cluster.committed_offsets(group, partitions)
     try:
-        await cluster.commit(group, {tp: (offset, "") for tp, offset in wanted.items()})
+        await cluster.commit(group, {tp: (offset, "") for tp, offset in offsets.items()})
     except BrokerError as error:
         if isinstance(error.__cause__, UnknownMemberIdError):  # a member has joined meanwhile
-            raise _busy(group, "members have joined it") from error
+            raise _has_members_error(group, "members have joined it") from error
         raise
-    await retire_mirrors(cluster, group, mirrors.keys() & wanted.keys())
-    return [Moved(tp.topic, tp.partition, before.get(tp), offset) for tp, offset in sorted(wanted.items())]
+    await retire_mirrors(cluster, group, mirrors.keys() & offsets.keys())
+    return [MovedOffset(tp.topic, tp.partition, before.get(tp), offset) for tp, offset in sorted(offsets.items())]
 
 
 async def partitions_of(cluster: Cluster, topic: str) -> list[TopicPartition]:
     """Return the partitions of a topic. Raises `MissingTopic`."""
-    found = [TopicPartition(topic, number) for number in await cluster.partitions(topic, fresh=True)]
-    if not found:
-        raise MissingTopic(f"Kafka: topic {topic!r} does not exist{await cluster.near(topic)}")
-    return found
+    partitions = [TopicPartition(topic, number) for number in await cluster.partitions(topic, fresh=True)]
+    if not partitions:
+        raise MissingTopic(f"Kafka: topic {topic!r} does not exist{await cluster.suggest_topics(topic)}")
+    return partitions
 
 
 async def visible_retry_topic(cluster: Cluster, name: str) -> list[str]:
-    """Return the name of a retry topic that may exist, unless this user cannot see it. Warns in that case."""
+    """Return ``[name]`` if a retry topic of this name may exist, or else an empty list.
+
+    The list is also empty if this user cannot see the topic, and then a warning is logged.
+    """
     if topic_name_mistake(name):
         return []
-    if await cluster.hidden([name]):
-        cluster.access.warn(f"if the retry topic {name!r} exists, it is left out; grant Describe on it")
+    if await cluster.hidden_topics([name]):
+        cluster.access.warn_once(f"if the retry topic {name!r} exists, it is left out; grant Describe on it")
         return []
     return [name]
 
@@ -113,11 +116,11 @@ async def visible_retry_topic(cluster: Cluster, name: str) -> list[str]:
 async def _check_offsets(
     cluster: Cluster, topic: str, to: Mapping[int, int], partitions: Sequence[TopicPartition]
 ) -> None:
-    if strange := sorted(set(to) - {tp.partition for tp in partitions}):
-        raise BrokerRefused(f"Kafka: topic {topic!r} has {len(partitions)} partitions, from 0 on, and no {strange}")
+    if unknown := sorted(set(to) - {tp.partition for tp in partitions}):
+        raise BrokerRefused(f"Kafka: topic {topic!r} has {len(partitions)} partitions, from 0 on, and no {unknown}")
     named = [tp for tp in partitions if tp.partition in to]
-    first = await cluster.earliest(named)
-    last = await cluster.latest(named)
+    first = await cluster.earliest_offsets(named)
+    last = await cluster.latest_offsets(named)
     for tp in named:
         if not first[tp] <= to[tp.partition] <= last[tp]:
             raise BrokerRefused(
@@ -126,20 +129,23 @@ async def _check_offsets(
             )
 
 
-async def _check_idle(cluster: Cluster, group: str, new: bool) -> None:
-    found = await cluster.group(group)
-    if found.state == "Dead" and not new:
+async def _check_no_members(cluster: Cluster, group: str, may_create: bool) -> None:
+    description = await cluster.describe_group(group)
+    if description.state == "Dead" and not may_create:
         raise BrokerRefused(
-            f"Kafka: there is no group {group!r}{await near_group(cluster, group)}; to make it, say so (--new)"
+            f"Kafka: there is no group {group!r}{await suggest_groups(cluster, group)}; to make it, say so (--new)"
         )
-    if members := found.members:
-        who = ", ".join(sorted({f"{member.client_id}{member.host}" for member in members})[:5])
-        raise _busy(group, f"it has {len(members)} running member{'' if len(members) == 1 else 's'} ({who})")
+    if members := description.members:
+        clients = ", ".join(sorted({f"{member.client_id}{member.host}" for member in members})[:5])
+        raise _has_members_error(
+            group, f"it has {len(members)} running member{'' if len(members) == 1 else 's'} ({clients})"
+        )
 
 
-def _busy(group: str, why: str) -> BrokerRefused:
+def _has_members_error(group: str, reason: str) -> BrokerRefused:
     return BrokerRefused(
-        f"Kafka: the offsets of group {group!r} cannot be moved from outside: {why}; stop them first, or let them move "
+        f"Kafka: the offsets of group {group!r} cannot be moved from outside: {reason}; stop them first, or let them "
+        "move "
         "by themselves (App.seek)"
     )
 
@@ -197,19 +203,24 @@ async def withdraw(cluster: Cluster, name: str, group: str) -> int:
     if not group:
         raise Unsupported(f"Kafka: topic {name!r} keeps its messages as long as its retention says; delete the topic")
     _refuse_mirror(group)
-    retry = f"{name}.{group}.retry"
-    there = await cluster.look([name, *await visible_retry_topic(cluster, retry)])
-    partitions = [TopicPartition(n, number) for n, led in there.items() if led for number in range(len(led))]
-    committed = await cluster.committed(group, partitions) if partitions else {}
+    retry_topic = f"{name}.{group}.retry"
+    leaders_by_topic = await cluster.fetch_leaders([name, *await visible_retry_topic(cluster, retry_topic)])
+    partitions = [
+        TopicPartition(topic, number)
+        for topic, leaders in leaders_by_topic.items()
+        if leaders
+        for number in range(len(leaders))
+    ]
+    committed = await cluster.committed_offsets(group, partitions) if partitions else {}
     if not committed:
         return 0
-    ends = await cluster.latest(committed)
-    behind = {tp: end for tp, end in ends.items() if tp.topic == retry}
-    await cluster.check_deletion(behind)  # without its offsets, a returning group would repeat all retries
+    ends = await cluster.latest_offsets(committed)
+    retry_ends = {tp: end for tp, end in ends.items() if tp.topic == retry_topic}
+    await cluster.check_deletion(retry_ends)  # without its offsets, a returning group would repeat all retries
     await _delete_offsets(cluster, group, committed)
-    if not await cluster.committed(group) and await cluster.access.is_open():
+    if not await cluster.committed_offsets(group) and await cluster.access.is_unrestricted():
         await _delete_group(cluster, group)
-    await cluster.delete_records(behind)
+    await cluster.delete_records(retry_ends)
     return sum(max(0, ends[tp] - offset) for tp, offset in committed.items())
 
 
@@ -220,68 +231,71 @@ async def forget_group(cluster: Cluster, group: str) -> int:
     Raises `BrokerRefused` while the group has members.
     """
     _refuse_mirror(group)
-    committed = await cluster.committed(group)
-    there = await cluster.look({tp.topic for tp in committed}, strict=False) if committed else {}
-    kept = {tp: offset for tp, offset in committed.items() if tp.partition < len(there.get(tp.topic) or ())}
-    ends = await cluster.latest(kept)
-    behind = {tp: end for tp, end in ends.items() if tp.topic.endswith(f".{group}.retry")}
-    await cluster.check_deletion(behind)
-    await _delete_group(cluster, group, refuse=True)
-    await cluster.delete_records(behind)
-    return sum(max(0, ends[tp] - offset) for tp, offset in kept.items())
+    committed = await cluster.committed_offsets(group)
+    leaders_by_topic = await cluster.fetch_leaders({tp.topic for tp in committed}, strict=False) if committed else {}
+    existing = {
+        tp: offset for tp, offset in committed.items() if tp.partition < len(leaders_by_topic.get(tp.topic) or ())
+    }
+    ends = await cluster.latest_offsets(existing)
+    retry_ends = {tp: end for tp, end in ends.items() if tp.topic.endswith(f".{group}.retry")}
+    await cluster.check_deletion(retry_ends)
+    await _delete_group(cluster, group, must_be_empty=True)
+    await cluster.delete_records(retry_ends)
+    return sum(max(0, ends[tp] - offset) for tp, offset in existing.items())
 
 
 def _refuse_mirror(group: str) -> None:
-    if (shared := group.removesuffix(SUFFIX)) != group:
+    """Raise `BrokerRefused` for the group that only holds the mirror of a shared group; see `mirrors`."""
+    if (shared := group.removesuffix(MIRROR_SUFFIX)) != group:
         command = f"streamfw forget TOPIC --group {shlex.quote(shared)}"
         raise BrokerRefused(f"Kafka: {group!r} shows the shared group {shared!r}: remove that with `{command}`")
 
 
 async def _delete_offsets(cluster: Cluster, group: str, partitions: Collection[TopicPartition]) -> None:
-    what = f"withdrawing group {group!r}"
+    action = f"withdrawing group {group!r}"
     rows = by_topic((tp, tp.partition) for tp in partitions)
 
-    async def once() -> None:
+    async def try_delete() -> None:
         request = _OffsetDeleteRequest(group, rows)
-        response = await cluster.nodes.ask(request, what, node=await cluster.coordinator(group, what))
+        response = await cluster.nodes.send_request(request, action, node=await cluster.find_coordinator(group, action))
         if response.error_code == NonEmptyGroup.errno:
-            raise BrokerRefused(f"Kafka: {what}: it has running members; stop them first")
+            raise BrokerRefused(f"Kafka: {action}: it has running members; stop them first")
         if response.error_code:
             raise response_error(response.error_code, group)
-        _check_each(response.topics, subscribed=what)
+        _check_partition_errors(response.topics, action=action)
 
-    await _unless_missing(cluster.patiently(what, once))
+    await _ignore_missing_group(cluster.with_backoff(action, try_delete))
 
 
-async def _delete_group(cluster: Cluster, group: str, refuse: bool = False) -> None:
-    """Delete the group if it has no members. With `refuse`, raise `BrokerRefused` if it has some."""
-    what = f"deleting group {group!r}"
+async def _delete_group(cluster: Cluster, group: str, must_be_empty: bool = False) -> None:
+    """Delete the group if it has no members. With `must_be_empty`, raise `BrokerRefused` if it has some."""
+    action = f"deleting group {group!r}"
 
-    async def once() -> None:
-        node = await cluster.coordinator(group, what)
-        response = await cluster.nodes.ask(DeleteGroupsRequest([group]), what, node=node)
+    async def try_delete() -> None:
+        node = await cluster.find_coordinator(group, action)
+        response = await cluster.nodes.send_request(DeleteGroupsRequest([group]), action, node=node)
         for _, code in response.results:
-            if code == NonEmptyGroup.errno and refuse:
-                raise BrokerRefused(f"Kafka: {what}: it has running members; stop them first")
+            if code == NonEmptyGroup.errno and must_be_empty:
+                raise BrokerRefused(f"Kafka: {action}: it has running members; stop them first")
             if code:
                 raise response_error(code, group)
 
-    await _unless_missing(cluster.patiently(what, once), NonEmptyGroup)  # members read other topics
+    await _ignore_missing_group(cluster.with_backoff(action, try_delete), NonEmptyGroup)  # members read other topics
 
 
-async def _unless_missing(doing: Awaitable[None], *more: type[BrokerResponseError]) -> None:
-    """Ignore that the group does not exist any more."""
+async def _ignore_missing_group(request: Awaitable[None], *also_ignored: type[BrokerResponseError]) -> None:
+    """Await a request, and ignore that the group does not exist any more, or one of the `also_ignored` errors."""
     try:
-        await doing
+        await request
     except BrokerError as error:
-        if not isinstance(error.__cause__, (GroupIdNotFound, *more)):
+        if not isinstance(error.__cause__, (GroupIdNotFound, *also_ignored)):
             raise
 
 
-def _check_each(answers: Sequence[tuple[str, Sequence[tuple[int, int]]]], subscribed: str = "") -> None:
-    for topic, partitions in answers:
+def _check_partition_errors(results: Sequence[tuple[str, Sequence[tuple[int, int]]]], action: str = "") -> None:
+    for topic, partitions in results:
         for partition, code in partitions:
-            if code == _SUBSCRIBED:
-                raise BrokerRefused(f"Kafka: {subscribed}: members of it read {topic!r}; stop them first")
+            if code == _GROUP_SUBSCRIBED_TO_TOPIC:
+                raise BrokerRefused(f"Kafka: {action}: members of it read {topic!r}; stop them first")
             if code:
                 raise response_error(code, f"{topic}-{partition}")

@@ -1,5 +1,7 @@
-"""Finds the records that a later record of their key follows. Putting one back into a compacted topic would undo the
-later one."""
+"""Finds the dead letters whose original is followed by a later record of the same key.
+
+Requeueing such a dead letter into a compacted topic would undo the later record.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,15 @@ from streamfw_kafka.protocol.records import message_id_of
 
 from .cluster import Cluster
 
-SEARCHED: Final = 100_000
+MAX_SEARCHED_OFFSETS: Final = 100_000
 """The number of offsets at the end of a partition that are read."""
 
 
-class Original(NamedTuple):
-    """The record that a dead letter came from. -1: the letter does not name its place."""
+class OriginalRecord(NamedTuple):
+    """The record that a dead letter came from.
+
+    A partition or offset of -1 means that the dead letter does not name it.
+    """
 
     partition: int
     offset: int
@@ -27,26 +32,28 @@ class Original(NamedTuple):
     message_id: str
 
 
-async def maybe_outdated(cluster: Cluster, topic: str, originals: Collection[Original]) -> set[Original]:
+async def find_maybe_outdated(
+    cluster: Cluster, topic: str, originals: Collection[OriginalRecord]
+) -> set[OriginalRecord]:
     """Return the originals that are not known to be the latest record of their key. Raises `BrokerError`."""
-    ends = {tp.partition: end for tp, end in (await cluster.ends(topic)).items()}
-    found: set[Original] = set()
-    searched: defaultdict[tuple[int, bytes], list[Original]] = defaultdict(list)
+    ends = {tp.partition: end for tp, end in (await cluster.topic_ends(topic)).items()}
+    outdated: set[OriginalRecord] = set()
+    searched: defaultdict[tuple[int, bytes], list[OriginalRecord]] = defaultdict(list)
     starts: dict[int, int] = {}
-    for one in originals:
-        end = ends.get(one.partition, 0)
-        if max(0, end - SEARCHED) <= one.offset < end:
-            searched[one.partition, one.key].append(one)
-            starts[one.partition] = min(one.offset, starts.get(one.partition, end))
+    for original in originals:
+        end = ends.get(original.partition, 0)
+        if max(0, end - MAX_SEARCHED_OFFSETS) <= original.offset < end:
+            searched[original.partition, original.key].append(original)
+            starts[original.partition] = min(original.offset, starts.get(original.partition, end))
         else:
-            found.add(one)
+            outdated.add(original)
     if not starts:
-        return found
+        return outdated
     spans = {TopicPartition(topic, number): (start, ends[number]) for number, start in starts.items()}
     async with reading(cluster.nodes, spans) as reader:
-        while records := await reader.some():
+        while records := await reader.next_records():
             for record in records:
-                for one in searched.get((record.partition, record.key), ()):
-                    if record.offset > one.offset and message_id_of(record) != one.message_id:
-                        found.add(one)
-    return found
+                for original in searched.get((record.partition, record.key), ()):
+                    if record.offset > original.offset and message_id_of(record) != original.message_id:
+                        outdated.add(original)
+    return outdated

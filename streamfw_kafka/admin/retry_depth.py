@@ -1,7 +1,7 @@
 """Counts the messages in a group's retry topic by their state.
 
-Offsets cannot tell these states apart. A requeued letter and a retry whose pause is over lie between retries that are
-not due, and only a header has the due time. So the first records of each partition are read.
+Offsets cannot tell these states apart. A requeued dead letter and a retry whose delay is over lie between retries that
+are not due, and only a header has the due time. So the first records of each partition are read.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from streamfw_kafka.protocol.attempts import AttemptNotes
 from streamfw_kafka.protocol.finished import finished_in
 from streamfw_kafka.protocol.records import NOT_BEFORE, number_in, visible_headers
 
-from .group_status import read_facts
+from .group_status import parse_commit_facts
 
-_WINDOW: Final = 1000  # offsets of each partition that are read; later messages count as delayed
+_WINDOW_OFFSETS: Final = 1000  # offsets of each partition that are read; later messages count as delayed
 
 
-class Times(msgspec.Struct, frozen=True):
+class RecordTimes(msgspec.Struct, frozen=True):
     """The offset of a record, and when it may run (seconds since 1970; 0: at once) and was written."""
 
     offset: int
-    due: float
-    written: float
+    due_at: float
+    written_at: float
 
 
-def times_of(record: Any) -> Times:
+def times_of(record: Any) -> RecordTimes:
     """Return what a count needs of a record of a retry topic."""
     due = number_in(visible_headers(record.headers), NOT_BEFORE, 0)
-    return Times(record.offset, due / 1000, record.timestamp / 1000)
+    return RecordTimes(record.offset, due / 1000, record.timestamp / 1000)
 
 
 class RetryPartition(msgspec.Struct, frozen=True):
@@ -46,36 +46,37 @@ class RetryPartition(msgspec.Struct, frozen=True):
     @property
     def window_end(self) -> int:
         """The offset before which records are read."""
-        return min(self.end, self.committed + _WINDOW)
+        return min(self.end, self.committed + _WINDOW_OFFSETS)
 
 
 class RetryDepth(msgspec.Struct):
-    """What a retry topic adds to the `QueueStatus` of its group. `oldest` counts from the end of a pause."""
+    """What a retry topic adds to the `QueueStatus` of its group. `oldest` counts from the end of a delay."""
 
     waiting: int = 0
     delayed: int = 0
     in_work: int = 0
     oldest: float = 0.0
 
-    def add(self, partition: RetryPartition, window: Iterable[Times]) -> None:
+    def add(self, partition: RetryPartition, window: Iterable[RecordTimes]) -> None:
         """Count the unfinished messages of a partition. `window` has its records before `window_end`."""
         start = partition.committed
         finished = finished_in(partition.text, start)[: partition.end - start]
         notes = AttemptNotes(partition.text, start, "")
-        facts = read_facts(partition.text)
-        taken_to = 0
+        facts = parse_commit_facts(partition.text)
+        fetched_to = 0
         if partition.is_owned and facts is not None:
-            taken_to = facts.read_to or 0
+            fetched_to = facts.read_to or 0
         now = time.time()
-        for one in window:
-            index = one.offset - start
+        for record in window:
+            index = record.offset - start
             if finished[index : index + 1] == "0":
                 continue
-            if notes.is_delayed(one.offset, one.due):
+            if notes.is_delayed(record.offset, record.due_at):
                 self.delayed += 1
-            elif one.offset < taken_to:
+            elif record.offset < fetched_to:
                 self.in_work += 1
             else:
                 self.waiting += 1
-                self.oldest = max(self.oldest, now - max(one.due, one.written))
-        self.delayed += partition.end - partition.window_end - finished[_WINDOW:].count("0")
+                self.oldest = max(self.oldest, now - max(record.due_at, record.written_at))
+        # Behind the window, every unfinished offset counts as delayed.
+        self.delayed += partition.end - partition.window_end - finished[_WINDOW_OFFSETS:].count("0")

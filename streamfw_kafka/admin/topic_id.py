@@ -26,35 +26,35 @@ from streamfw_kafka.protocol.requests import Request, RequestStruct
 
 from .cluster import Cluster
 
-_TEXT = CompactString("utf-8")
-_ID = (("high", Int64), ("low", Int64))
+_STRING = CompactString("utf-8")
+_ID_FIELDS = (("high", Int64), ("low", Int64))
 _TAGS = ("tags", TaggedFields)
 
 
-class _Answer(Response):  # type: ignore[misc]
-    """Decoded up to the id of the first topic."""
+class _MetadataResponse(Response):  # type: ignore[misc]
+    """A Metadata response of version 10, decoded only up to the id of the first topic."""
 
     API_KEY = 3
     API_VERSION = 10
     SCHEMA = Schema(
         ("throttle_time_ms", Int32),
-        ("brokers", CompactArray(("node_id", Int32), ("host", _TEXT), ("port", Int32), ("rack", _TEXT), _TAGS)),
-        ("cluster_id", _TEXT),
+        ("brokers", CompactArray(("node_id", Int32), ("host", _STRING), ("port", Int32), ("rack", _STRING), _TAGS)),
+        ("cluster_id", _STRING),
         ("controller_id", Int32),
         ("topics", UnsignedVarInt32),
         ("error_code", Int16),
-        ("name", _TEXT),
-        *_ID,
+        ("name", _STRING),
+        *_ID_FIELDS,
     )
 
 
-class _Question(RequestStruct):  # type: ignore[misc]
+class _MetadataRequestStruct(RequestStruct):  # type: ignore[misc]
     API_KEY = 3
     API_VERSION = 10
-    RESPONSE_TYPE = _Answer
+    RESPONSE_TYPE = _MetadataResponse
     FLEXIBLE_VERSION = True
     SCHEMA = Schema(
-        ("topics", CompactArray(*_ID, ("name", _TEXT), _TAGS)),
+        ("topics", CompactArray(*_ID_FIELDS, ("name", _STRING), _TAGS)),
         ("allow_auto_topic_creation", Boolean),
         ("include_cluster_authorized_operations", Boolean),
         ("include_topic_authorized_operations", Boolean),
@@ -62,54 +62,59 @@ class _Question(RequestStruct):  # type: ignore[misc]
     )
 
 
-class _Metadata(Request[_Question]):  # type: ignore[misc]
+class _TopicIdRequest(Request[_MetadataRequestStruct]):  # type: ignore[misc]
     API_KEY = 3
 
     def __init__(self, topic: str) -> None:
         self._topic = topic
 
-    def build(self, request_struct_class: type[_Question]) -> _Question:
+    def build(self, request_struct_class: type[_MetadataRequestStruct]) -> _MetadataRequestStruct:
         return request_struct_class([(0, 0, self._topic, {})], False, False, False, {})
 
 
 NO_ID = "0:0"
 
 
-async def topic_id(cluster: Cluster, topic: str) -> str:
+async def fetch_topic_id(cluster: Cluster, topic: str) -> str:
     """Return the id, or `NO_ID` on an older server. Raises `BrokerError`."""
-    return await cluster.patiently("asking for a topic's id", lambda: _ask(cluster.nodes, topic))
+    return await cluster.with_backoff("asking for a topic's id", lambda: _request_topic_id(cluster.nodes, topic))
 
 
-async def full_id(cluster: Cluster, topic: str) -> str:
-    """Return the ids of the cluster and the topic, or nothing if the server does not tell them now.
+async def fetch_full_id(cluster: Cluster, topic: str) -> str:
+    """Return a text that identifies the cluster and the topic, or an empty string if the server does not give the ids
+    now.
 
-    A mirror can have its original's cluster id, as from a copied configuration. So the brokers' addresses count too.
+    A mirrored cluster can have its original's cluster id, as from a copied configuration. So the brokers' addresses
+    count too.
     """
     try:
-        answer = await cluster.nodes.ask(_Metadata(topic), f"asking for the id of topic {topic!r}")
+        response = await cluster.nodes.send_request(_TopicIdRequest(topic), f"asking for the id of topic {topic!r}")
     except (NotImplementedError, BrokerError):
         return ""
-    if answer.error_code or not (answer.high or answer.low):
+    if response.error_code or not (response.high or response.low):
         return ""
-    addresses = sorted(f"{host}:{port}" for _, host, port, *_ in answer.brokers)
-    identity = f"{answer.cluster_id} {addresses}"
-    return f"{crc32(identity.encode()):x}/{answer.low:x}"
+    addresses = sorted(f"{host}:{port}" for _, host, port, *_ in response.brokers)
+    identity = f"{response.cluster_id} {addresses}"
+    return f"{crc32(identity.encode()):x}/{response.low:x}"
 
 
 def is_recreated(before: str, now: str) -> bool:
-    """Compare two results of `full_id`. A copy of the topic in another cluster is no new topic."""
+    """Return whether two results of `fetch_full_id` show a recreated topic.
+
+    A copy in another cluster is no new topic.
+    """
     return before != now and before.partition("/")[0] == now.partition("/")[0]
 
 
-async def _ask(nodes: Nodes, topic: str) -> str:
+async def _request_topic_id(nodes: Nodes, topic: str) -> str:
     try:
-        answer = await nodes.ask(_Metadata(topic), f"asking for the id of topic {topic!r}")
+        response = await nodes.send_request(_TopicIdRequest(topic), f"asking for the id of topic {topic!r}")
     except NotImplementedError:  # aiokafka found no common version
         return NO_ID
     except BrokerError as error:
         if isinstance(error.__cause__, IncompatibleBrokerVersion):
             return NO_ID
         raise
-    if answer.error_code:
-        raise response_error(answer.error_code)
-    return f"{answer.high}:{answer.low}"
+    if response.error_code:
+        raise response_error(response.error_code)
+    return f"{response.high}:{response.low}"

@@ -54,33 +54,39 @@ def status(broker: BrokerUrl = None, app: AppOption = None, group: Groups = None
     Open messages are as of the last commit, at most a few seconds ago. They are unknown for groups that do not use
     streamfw.
     """
-    found, near = _KAFKA.on(_KAFKA.broker(broker, app), lambda connection: _look(connection, group))
-    there = [one for one in found if one.state != "Dead"]
+    statuses, suggestions = _KAFKA.on(_KAFKA.broker(broker, app), lambda connection: _read_groups(connection, group))
+    existing = [group_status for group_status in statuses if group_status.state != "Dead"]
     if json:
-        say_json(there)
-    elif not there and not group:
+        say_json(existing)
+    elif not existing and not group:
         sees_all = _KAFKA.on(_KAFKA.broker(broker, app), lambda connection: connection.sees_all_groups())
         say("There are no groups yet." if sees_all else "This user sees no groups.")
     else:
-        for one in there:
-            _show(one)
-    if near:
-        raise CommandError(f"no such group: {', '.join(f'{name!r}{close}' for name, close in near.items())}")
+        for group_status in existing:
+            _print_group(group_status)
+    if suggestions:
+        raise CommandError(
+            f"no such group: {', '.join(f'{name!r}{suggestion}' for name, suggestion in suggestions.items())}"
+        )
 
 
-async def _look(connection: KafkaConnection, groups: Sequence[str] | None) -> tuple[list[GroupStatus], dict[str, str]]:
+async def _read_groups(
+    connection: KafkaConnection, groups: Sequence[str] | None
+) -> tuple[list[GroupStatus], dict[str, str]]:
     """Return the status of these groups, and similar names for unknown ones."""
-    found = await connection.status(groups)
+    statuses = await connection.status(groups)
     if groups is None:  # groups may disappear meanwhile
-        return found, {}
-    return found, {one.group: await connection.near_group(one.group) for one in found if one.state == "Dead"}
+        return statuses, {}
+    return statuses, {
+        status.group: await connection.near_group(status.group) for status in statuses if status.state == "Dead"
+    }
 
 
 _COLUMNS = ("topic", "partition", "committed", "end", "lag", "open", "read to", "blocking", "for", "member")
-_WORDS = ("topic", "member", "waiting")
+_TEXT_COLUMNS = ("topic", "member", "waiting")
 
 
-def _show(group: GroupStatus) -> None:
+def _print_group(group: GroupStatus) -> None:
     members = counted(len(group.members), "member")
     if group.state == "Unknown":
         members = "of another protocol (KIP-848), so its members are not known"
@@ -88,27 +94,34 @@ def _show(group: GroupStatus) -> None:
     if not group.partitions:
         say("It has read nothing yet.")
         return
-    who = {member.member_id: f"{member.client_id}{member.host}" for member in group.members}
-    waiting = [_waiting(one) for one in group.partitions]
+    clients = {member.member_id: f"{member.client_id}{member.host}" for member in group.members}
+    waiting = [_describe_waiting(partition) for partition in group.partitions]
     columns = (*_COLUMNS, "waiting") if any(waiting) else _COLUMNS
-    shown = table(*columns, right=[column for column in columns if column not in _WORDS])
-    for one, waits in zip(group.partitions, waiting, strict=True):
-        numbers = (one.committed, one.end, one.lag, one.open, one.read_to, one.blocking)
-        blocked = "" if one.since is None else age(max(0.0, time.time() - one.since))
-        member = who.get(one.member or "", "")
-        cells = (one.topic, str(one.partition), *map(number, numbers), blocked, member, waits)
-        shown.add_row(*map(cell, cells[: len(columns)]))
-    console().print(shown)
+    output = table(*columns, right=[column for column in columns if column not in _TEXT_COLUMNS])
+    for partition, waiting_text in zip(group.partitions, waiting, strict=True):
+        numbers = (
+            partition.committed,
+            partition.end,
+            partition.lag,
+            partition.open,
+            partition.read_to,
+            partition.blocking,
+        )
+        blocked_for = "" if partition.since is None else age(max(0.0, time.time() - partition.since))
+        member = clients.get(partition.member or "", "")
+        cells = (partition.topic, str(partition.partition), *map(number, numbers), blocked_for, member, waiting_text)
+        output.add_row(*map(cell, cells[: len(columns)]))
+    console().print(output)
 
 
-def _waiting(partition: GroupPartition) -> str:
+def _describe_waiting(partition: GroupPartition) -> str:
     """Explain the lag of a retry topic: messages that wait for their time."""
     if not partition.retry:
         return ""
     if partition.due is None:
         return "retry topic"
-    left = partition.due - time.time()
-    return f"retry topic, the first due {f'in {age(left)}' if left > 0 else 'now'}"
+    seconds_left = partition.due - time.time()
+    return f"retry topic, the first due {f'in {age(seconds_left)}' if seconds_left > 0 else 'now'}"
 
 
 # -- seek
@@ -133,22 +146,22 @@ def seek(
     json: AsJson = False,
 ) -> None:
     """Move a stopped group to another position of a topic."""
-    position = _position(to)
+    position = _parse_position(to)
     target = _KAFKA.broker(broker, app, topic)
     moved = _KAFKA.on(target, lambda connection: connection.seek_group(group, topic, position, new=new))
     if json:
         say_json(moved)
         return
     say(f"Group {group} in {topic}:")
-    shown = table("partition", "from", "to", right=("partition", "from", "to"))
-    for one in moved:
-        shown.add_row(str(one.partition), "(none)" if one.before is None else f"{one.before:,}", f"{one.after:,}")
-    console().print(shown)
+    output = table("partition", "from", "to", right=("partition", "from", "to"))
+    for move in moved:
+        output.add_row(str(move.partition), "(none)" if move.before is None else f"{move.before:,}", f"{move.after:,}")
+    console().print(output)
 
 
-def _position(texts: Sequence[str]) -> Position:
+def _parse_position(texts: Sequence[str]) -> Position:
     if all("=" in text for text in texts):
-        return _offsets([pair for text in texts for pair in text.split(",")])
+        return _parse_offsets([pair for text in texts for pair in text.split(",")])
     if len(texts) > 1:
         raise CommandError("--to may be repeated for PARTITION=OFFSET only")
     text = texts[0]
@@ -167,16 +180,16 @@ def _position(texts: Sequence[str]) -> Position:
     return time
 
 
-def _offsets(pairs: Sequence[str]) -> dict[int, int]:
-    found: dict[int, int] = {}
+def _parse_offsets(pairs: Sequence[str]) -> dict[int, int]:
+    offsets: dict[int, int] = {}
     for pair in pairs:
         partition, _, offset = (part.strip() for part in pair.partition("="))
         if not (partition.isdecimal() and offset.isdecimal()):
             raise CommandError(f"--to {pair}: a number of a partition and an offset are needed, as in 0=1200")
-        if int(partition) in found:
+        if int(partition) in offsets:
             raise CommandError(f"--to names partition {partition} twice")
-        found[int(partition)] = int(offset)
-    return found
+        offsets[int(partition)] = int(offset)
+    return offsets
 
 
 # -- forget
@@ -196,35 +209,37 @@ def forget(
     """Forget a group that is not used any more, or a topic that it no longer reads, with its positions and waiting
     retries. The group loses its unread messages."""
     target = _KAFKA.broker(broker, app, topic)
-    (found,), near = _KAFKA.on(target, lambda connection: _look(connection, [group]))
-    if near:
-        raise CommandError(f"no such group: {group!r}{near[group]}")
-    _show_forgotten(found, topic)
-    if topic is None and not _KAFKA.on(target, lambda kafka: kafka.cluster.access.is_open()):
+    (group_status,), suggestions = _KAFKA.on(target, lambda connection: _read_groups(connection, [group]))
+    if suggestions:
+        raise CommandError(f"no such group: {group!r}{suggestions[group]}")
+    _print_what_is_lost(group_status, topic)
+    if topic is None and not _KAFKA.on(target, lambda kafka: kafka.cluster.access.is_unrestricted()):
         say(
             "It also loses its positions in topics that access rules hide from this user; --topic keeps those.",
             "yellow",
         )
     if not yes:
         confirm(f"Forget group {one_line(group)}{f' in {one_line(topic)}' if topic else ''}?")
-    left = _KAFKA.on(target, lambda kafka: kafka.forget_group(group) if topic is None else kafka.withdraw(topic, group))
-    say(f"Forgotten; it had not done {counted(left, 'message')}.")
+    unsettled = _KAFKA.on(
+        target, lambda kafka: kafka.forget_group(group) if topic is None else kafka.withdraw(topic, group)
+    )
+    say(f"Forgotten; it had not done {counted(unsettled, 'message')}.")
 
 
-def _show_forgotten(group: GroupStatus, topic: str | None) -> None:
-    """Return what would be lost. Raises `CommandError` if the group runs or has not read the topic."""
+def _print_what_is_lost(group: GroupStatus, topic: str | None) -> None:
+    """Print what would be lost. Raises `CommandError` if the group runs or has not read the topic."""
     if topic is None and group.members:
         count = len(group.members)
         raise CommandError(
             f"group {group.group!r} has {count} running member{'' if count == 1 else 's'}; stop them first, or name a "
             "topic that they do not read with --topic"
         )
-    names = {one.topic for one in group.partitions}
+    names = {partition.topic for partition in group.partitions}
     if topic is not None and topic not in names:
         raise CommandError(f"group {group.group!r} has read nothing of {topic!r}{near_word(topic, sorted(names))}")
     chosen = names if topic is None else {topic, f"{topic}.{group.group}.retry"} & names
-    shown = table("topic", "partitions", "not done", right=("partitions", "not done"))
+    output = table("topic", "partitions", "not done", right=("partitions", "not done"))
     for name in sorted(chosen):
-        lags = [one.lag for one in group.partitions if one.topic == name]
-        shown.add_row(cell(name), str(len(lags)), f"{sum(lag or 0 for lag in lags):,}")
-    console().print(shown)
+        lags = [partition.lag for partition in group.partitions if partition.topic == name]
+        output.add_row(cell(name), str(len(lags)), f"{sum(lag or 0 for lag in lags):,}")
+    console().print(output)

@@ -1,4 +1,8 @@
-"""The commits of a group member. `membership` explains when they are valid."""
+"""`Committer`: commits the offsets of a group member, at intervals and before its partitions move.
+
+Each offset is committed with a text that holds facts for `status` and for the partition's next owner: open messages,
+attempts, and finished later messages. `Membership` owns the committer, and its module explains when a commit is valid.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw_kafka.errors import translated
+from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.settings import Settings
 
@@ -31,245 +35,263 @@ from .partition import OwnedPartition
 
 log = logging.getLogger("streamfw.kafka")
 
-IDLE = 1.0  # seconds between two checks while nothing is settled
-TELL = 5.0  # seconds between two commits of the same offset when only the facts beside it have changed
-RENEW = 20.0
+IDLE_CHECK_SECONDS = 1.0  # time between two checks while nothing is settled
+FACTS_INTERVAL_SECONDS = 5.0  # time between two commits of the same offset when only the facts beside it have changed
+RENEW_INTERVAL_SECONDS = 20.0
 """Seconds between two commits of a partition that the group did not assign. The server deletes such an offset
 ``offsets.retention.minutes`` after its last commit, and that is at least a minute."""
-_MOVING = (IllegalGenerationError, RebalanceInProgressError, UnknownMemberIdError)
+_REBALANCE_ERRORS = (IllegalGenerationError, RebalanceInProgressError, UnknownMemberIdError)
 """Errors of a member that was removed, or that has to join again."""
 
 
-class _Member(Protocol):
+class _CommittingMember(Protocol):
     """All that a committer uses of its `Membership`."""
 
     consumer: GroupConsumer
-    parts: dict[TopicPartition, OwnedPartition]
+    partitions: dict[TopicPartition, OwnedPartition]
     tasks: Supervisor
-    manual: bool
+    is_manual: bool
     closed: bool
     failure: BrokerError | None
 
     @property
-    def gate(self) -> bool: ...
+    def is_assigned(self) -> bool: ...
 
     @property
-    def ours(self) -> bool: ...
+    def owns_partitions(self) -> bool: ...
 
-    def fail(self, error: BaseException, what: str) -> None: ...
+    def fail(self, error: BaseException, action: str) -> None: ...
 
-    def begin_nothing(self) -> None: ...
+    def halt_handlers(self) -> None: ...
 
 
 class Committer:
     """Commits the positions and facts of a member's partitions."""
 
-    def __init__(self, member: _Member, subscription: Subscription, settings: Settings) -> None:
+    def __init__(self, member: _CommittingMember, subscription: Subscription, settings: Settings) -> None:
         self._member = member
         self._subscription = subscription
         self._settings = settings
         self.limits = CommitLimits(subscription)
-        self.resolved = 0  # messages settled since the last commit
-        self._awaited = settings.commit_after  # the number of settled messages that wakes the committing task
-        self._tick = Signal()
+        self.settled_count = 0  # messages settled since the last commit
+        self._wake_threshold = settings.commit_after  # the number of settled messages that wakes the committing task
+        self._wakeup = Signal()  # wakes the committing task early
         self.progress = asyncio.Event()  # set by each settlement and commit
-        self._committing: asyncio.Task[bool] | None = None
-        self.writing: asyncio.Task[None] | None = None  # writes long pauses again, at the end of the retry topic
-        self.commits = 0
-        self.refused = 0
-        self.trouble: BrokerError | None = None  # why the last commit failed, unless the group was moving
-        self._logged: set[type[Exception]] = set()  # the kinds of errors since the last commit that was accepted
+        self._commit_in_flight: asyncio.Task[bool] | None = None  # a rebalance waits for it
+        # Writes retries with long delays again, at the end of the retry topic.
+        self.rewrite_task: asyncio.Task[None] | None = None
+        self.accepted_count = 0  # commits that the server has accepted
+        self.refused_count = 0  # commits that were refused or not answered
+        self.trouble: BrokerError | None = None  # why the last commit failed, unless the group was rebalancing
+        self._logged_errors: set[type[Exception]] = set()  # the types of errors since the last commit that was accepted
 
     @property
-    def tells(self) -> bool:
+    def stores_facts(self) -> bool:
         """Whether the server stores our facts beside an offset."""
-        return self.limits.room > 0
+        return self.limits.max_text_length > 0
 
-    def note_resolved(self, count: int) -> None:
-        """Count settled messages or noted attempts. Enough of them wake the committing task."""
-        self.resolved += count
-        if self.resolved >= self._awaited:
-            self._tick.set()
+    def record_settled(self, count: int) -> None:
+        """Count settled messages or recorded attempts. Enough of them wake the committing task."""
+        self.settled_count += count
+        if self.settled_count >= self._wake_threshold:
+            self._wakeup.set()
 
-    def hurry(self) -> None:
-        """Commit at once."""
-        self.resolved += self._settings.commit_after
-        self._tick.set()
+    def commit_soon(self) -> None:
+        """Wake the committing task, so that it commits at once."""
+        self.settled_count += self._settings.commit_after
+        self._wakeup.set()
 
-    async def keep_committing(self) -> None:
+    async def commit_periodically(self) -> None:
         """Commit regularly until cancelled: every `commit_every` seconds, or after `commit_after` settled messages. New
         partitions are committed at once, because after a crash ``latest`` would otherwise mean a later offset."""
         settings = self._settings
-        wait = 0.0
-        every = min(settings.commit_every, settings.max_poll_interval / 3)
+        delay = 0.0
+        interval = min(settings.commit_every, settings.max_poll_interval / 3)
         while True:
-            await self._tick.wait_for(wait)
-            wait = every * random.uniform(0.8, 1.2)  # so that not all members commit at the same time
+            await self._wakeup.wait_for(delay)
+            delay = interval * random.uniform(0.8, 1.2)  # so that not all members commit at the same time
             # The first message after an idle time: wait as usual.
-            if self._awaited == 1 and 0 < self.resolved < settings.commit_after:
-                self._awaited = settings.commit_after
+            if self._wake_threshold == 1 and 0 < self.settled_count < settings.commit_after:
+                self._wake_threshold = settings.commit_after
                 continue
-            self._member.consumer.stay_polled()  # also while the gate is shut
-            if not self._member.gate:
+            self._member.consumer.mark_polled()  # also while the member has no valid assignment
+            if not self._member.is_assigned:
                 continue
-            if not self._member.ours:  # a heartbeat was answered with an error
-                self._member.begin_nothing()
+            if not self._member.owns_partitions:  # a heartbeat was answered with an error
+                self._member.halt_handlers()
                 continue
-            commits = self.commits
+            accepted_before = self.accepted_count
             commit = self._member.tasks.call("sending a commit", self.commit())
-            self._committing = commit
+            self._commit_in_flight = commit
             try:
                 # A rebalance may cancel the commit. asyncio.wait keeps this task running.
                 await asyncio.wait([commit])
             finally:
-                self._committing = None
+                self._commit_in_flight = None
             if not commit.cancelled():
                 commit.result()
-            # Messages were settled during the commit, and nobody was waiting for the tick.
-            if self.resolved >= settings.commit_after:
-                wait = 0.0
-            elif self.resolved or self.commits != commits or self.trouble is not None:
-                self._awaited = settings.commit_after
+            # Messages were settled during the commit, while this task was not waiting for the signal.
+            if self.settled_count >= settings.commit_after:
+                delay = 0.0
+            elif self.settled_count or self.accepted_count != accepted_before or self.trouble is not None:
+                self._wake_threshold = settings.commit_after
             else:
-                self._awaited = 1
-                wait = max(wait, min(IDLE, settings.max_poll_interval / 3))
+                self._wake_threshold = 1  # idle: the next settled message wakes this task
+                delay = max(delay, min(IDLE_CHECK_SECONDS, settings.max_poll_interval / 3))
 
     async def commit(self, seconds: float = math.inf) -> bool:
         """Try once to commit, for at most `seconds`. Return True if everything is committed, and False if the
         commit was refused or not answered."""
         deadline = time.monotonic() + seconds
         await self.limits.wait()
-        self.resolved = 0
-        if not self._member.ours:
+        self.settled_count = 0
+        if not self._member.owns_partitions:
             return False
-        offsets = self._to_commit()
+        offsets = self._offsets_to_commit()
         if not offsets:
             self.trouble = None
             return True
         # The current objects, because a partition may get a new one during the request.
-        parts = {tp: self._member.parts[tp] for tp in offsets}
-        done = {tp: part.done_behind for tp, part in parts.items()}
-        changes = {tp: part.notes.changes for tp, part in parts.items()}
-        epochs = {tp: part.trail.epoch for tp, part in parts.items()}
-        room = self.limits.room
-        facts = {tp: part.facts(room=room) for tp, part in parts.items()}
-        for part in parts.values():
-            part.asked += 1
-        self.limits.sent()
+        partitions = {tp: self._member.partitions[tp] for tp in offsets}
+        finished_counts = {tp: partition.finished_count for tp, partition in partitions.items()}
+        changes = {tp: partition.attempts.changes for tp, partition in partitions.items()}
+        epochs = {tp: partition.last_batch.epoch for tp, partition in partitions.items()}
+        max_text_length = self.limits.max_text_length
+        facts = {tp: partition.commit_text(max_length=max_text_length) for tp, partition in partitions.items()}
+        for partition in partitions.values():
+            partition.commits_in_flight += 1
+        self.limits.record_sent()
         try:
             seconds = min(deadline - time.monotonic(), self._settings.commit_timeout)
             await self._member.consumer.commit_once(offsets, seconds, facts)
         except (KafkaError, TimeoutError) as error:
-            if self.limits.adapt(error, room):
+            if self.limits.adapt(error, max_text_length):
                 return await self.commit(deadline - time.monotonic())
-            self._refused(error)
+            self._record_refusal(error)
             return False
         finally:
-            for part in parts.values():
-                part.asked -= 1
-        self.commits += 1
-        self._logged.clear()
+            for partition in partitions.values():
+                partition.commits_in_flight -= 1
+        self.accepted_count += 1
+        self._logged_errors.clear()
         self.trouble = None
         now = time.monotonic()
         for tp, offset in offsets.items():
-            part = parts[tp]
-            part.committed = offset
-            part.told = facts[tp]
-            part.told_at = now
-            part.told_done = done[tp]
-            part.notes.stored = changes[tp]
-            part.notes.armed = True
-            part.told_epoch = epochs[tp]
+            partition = partitions[tp]
+            partition.committed = offset
+            partition.committed_text = facts[tp]
+            partition.committed_at = now
+            partition.committed_finished_count = finished_counts[tp]
+            partition.attempts.committed_changes = changes[tp]
+            partition.attempts.is_armed = True
+            partition.committed_leader_epoch = epochs[tp]
         self.progress.set()
         return True
 
-    def _refused(self, error: KafkaError | TimeoutError) -> None:
-        self.refused += 1
-        known = translated(error, f"committing for group {self._subscription.group!r}")
-        if self._member.manual and isinstance(error, UnknownMemberIdError):
-            known = BrokerRefused(
+    def _record_refusal(self, error: KafkaError | TimeoutError) -> None:
+        """Record a failed commit. A permanent error fails the member, and a lost membership stops new handlers."""
+        self.refused_count += 1
+        broker_error = translate_error(error, f"committing for group {self._subscription.group!r}")
+        if self._member.is_manual and isinstance(error, UnknownMemberIdError):
+            broker_error = BrokerRefused(
                 f"{self._subscription!r}: Topic(partitions=..) cannot commit: the group has members whom it gives its "
                 "partitions to, and takes commits from them only; give it a group= of its own"
             )
-        if not known.transient:
-            self._member.fail(known, "")
-        if not isinstance(error, _MOVING):
-            self.trouble = known
-        if type(error) not in self._logged:
-            self._logged.add(type(error))
-            log.info("%r: a commit was not accepted: %s", self._subscription, known)
-        if self._member.gate and not self._member.ours:
-            self._member.begin_nothing()
+        if not broker_error.transient:
+            self._member.fail(broker_error, "")
+        if not isinstance(error, _REBALANCE_ERRORS):
+            self.trouble = broker_error
+        if type(error) not in self._logged_errors:
+            self._logged_errors.add(type(error))
+            log.info("%r: a commit was not accepted: %s", self._subscription, broker_error)
+        if self._member.is_assigned and not self._member.owns_partitions:
+            self._member.halt_handlers()
 
-    def _to_commit(self) -> dict[TopicPartition, int]:
+    def _offsets_to_commit(self) -> dict[TopicPartition, int]:
+        """Return the offset of each partition that needs a commit now."""
         offsets: dict[TopicPartition, int] = {}
         now = time.time()
         clock = time.monotonic()
-        for tp, part in self._member.parts.items():
-            if part.bound:
+        for tp, partition in self._member.partitions.items():
+            if partition.is_in_transaction:
                 continue
-            # While the gate is shut, aiokafka's position may include discarded records. It counts again after our seek.
-            position = part.position(self._member.consumer.read_to(tp) if self._member.gate else None)
-            part.look(now)
-            if position < part.unsure:
+            # Without a valid assignment, aiokafka's position may include discarded records. It counts again after our
+            # seek.
+            position = partition.offset_to_commit(
+                self._member.consumer.next_offset(tp) if self._member.is_assigned else None
+            )
+            partition.update_blocking(now)
+            if position < partition.offset_in_doubt:
                 continue
-            if position > part.committed:
+            if position > partition.committed:
                 offsets[tp] = position
-                part.sent = max(part.sent, position)
-            elif position < part.committed:
+                partition.highest_sent = max(partition.highest_sent, position)
+            elif position < partition.committed:
                 # The partition is being read again from an earlier offset. Deliveries must not wait for a commit.
-                part.notes.stored = part.notes.changes
-                part.notes.armed = True
-            elif self._repeats_offset(part, clock):
+                partition.attempts.committed_changes = partition.attempts.changes
+                partition.attempts.is_armed = True
+            elif self._should_recommit(partition, clock):
                 offsets[tp] = position
         return offsets
 
-    def _repeats_offset(self, part: OwnedPartition, clock: float) -> bool:
+    def _should_recommit(self, partition: OwnedPartition, clock: float) -> bool:
         """Return whether a position that has not moved is committed again. `clock`: the monotonic time."""
-        if _has_news_for_next_owner(part) and self.tells:
+        if _has_news_for_next_owner(partition) and self.stores_facts:
             return True
-        if self._member.manual and part.told_at < clock - RENEW:
+        if self._member.is_manual and partition.committed_at < clock - RENEW_INTERVAL_SECONDS:
             return True
-        # Tell `status` what is open, and until when it waits.
-        return part.told_at < clock - TELL and part.facts(room=self.limits.room) != part.told
+        # Let `status` show what is open, and until when it waits.
+        return (
+            partition.committed_at < clock - FACTS_INTERVAL_SECONDS
+            and partition.commit_text(max_length=self.limits.max_text_length) != partition.committed_text
+        )
 
     async def flush(self, deadline: float) -> None:
         """Commit until everything is accepted, or the deadline has passed."""
         loop = asyncio.get_running_loop()
         member = self._member
-        await self.wait_written(max(0.0, deadline - loop.time()))
-        while (left := deadline - loop.time()) > 0 and not member.closed and member.failure is None:
-            if not member.gate and all(part.position(None) <= part.committed for part in member.parts.values()):
+        await self.wait_for_rewrite(max(0.0, deadline - loop.time()))
+        while (seconds_left := deadline - loop.time()) > 0 and not member.closed and member.failure is None:
+            if not member.is_assigned and all(
+                partition.offset_to_commit(None) <= partition.committed for partition in member.partitions.values()
+            ):
                 return
-            if member.gate:
-                if self._committing is not None:
-                    await asyncio.wait([self._committing], timeout=left)
+            if member.is_assigned:
+                if self._commit_in_flight is not None:
+                    await asyncio.wait([self._commit_in_flight], timeout=seconds_left)
                 if await self.commit(deadline - loop.time()):
                     return
-            await asyncio.sleep(min(0.05, left))  # not a wait for `opened`, which `stop` sets even if the gate is shut
+            # Not a wait for `opened`, which `stop` sets even without an assignment.
+            await asyncio.sleep(min(0.05, seconds_left))
 
-    def let_go(self) -> None:
-        """Tell the next owners with the next commit that this was no crash."""
-        for part in self._member.parts.values():
-            part.notes.hold(False)
+    def mark_clean_release(self) -> None:
+        """Make the next commit show the next owners that this member has not crashed."""
+        for partition in self._member.partitions.values():
+            partition.attempts.set_claimed(False)
 
-    async def sign_off(self, seconds: float) -> None:
+    async def commit_before_leaving(self, seconds: float) -> None:
         """Store the attempts and the orderly end, before leaving the group."""
-        self.let_go()
-        parts = self._member.parts.values()
-        if any(part.notes.changes != part.notes.stored or part.told_epoch != part.trail.epoch for part in parts):
+        self.mark_clean_release()
+        partitions = self._member.partitions.values()
+        if any(
+            partition.attempts.changes != partition.attempts.committed_changes
+            or partition.committed_leader_epoch != partition.last_batch.epoch
+            for partition in partitions
+        ):
             await self.commit(seconds)
 
-    async def wait_written(self, seconds: float) -> None:
-        """Wait until long pauses are written, because the next owner of the partition would get them twice."""
-        if self.writing is not None:
-            await asyncio.wait([self.writing], timeout=seconds)
+    async def wait_for_rewrite(self, seconds: float) -> None:
+        """Wait until retries with long delays are written again, because the next owner of the partition would get them
+        twice.
+        """
+        if self.rewrite_task is not None:
+            await asyncio.wait([self.rewrite_task], timeout=seconds)
 
-    async def run_seek(self, commit: Coroutine[object, object, bool]) -> None:
+    async def run_seek_commit(self, commit: Coroutine[object, object, bool]) -> None:
         """Run the commit of a seek as the one in flight, so that a rebalance waits for it. Raises `TimeoutError` if
         the rebalance cancels it."""
         task = self._member.tasks.call("committing a seek", commit)
-        self._committing = task
+        self._commit_in_flight = task
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
@@ -280,18 +302,18 @@ class Committer:
             raise TimeoutError
         task.result()
 
-    async def end_commit_in_flight(self) -> None:
+    async def finish_commit_in_flight(self) -> None:
         """Wait for a commit that is under way, and cancel it after `commit_timeout`."""
-        if self._committing is not None:
-            _, late = await asyncio.wait([self._committing], timeout=self._settings.commit_timeout)
+        if self._commit_in_flight is not None:
+            _, late = await asyncio.wait([self._commit_in_flight], timeout=self._settings.commit_timeout)
             for task in late:
                 task.cancel()
 
 
-def _has_news_for_next_owner(part: OwnedPartition) -> bool:
+def _has_news_for_next_owner(partition: OwnedPartition) -> bool:
     """Return whether the attempts, the finished later messages or the leader epoch differ from the last commit."""
     return (
-        part.notes.changes != part.notes.stored
-        or part.told_done != part.done_behind
-        or part.told_epoch != part.trail.epoch
+        partition.attempts.changes != partition.attempts.committed_changes
+        or partition.committed_finished_count != partition.finished_count
+        or partition.committed_leader_epoch != partition.last_batch.epoch
     )

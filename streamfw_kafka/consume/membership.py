@@ -1,34 +1,36 @@
 """Membership in a consumer group: which partitions this member owns, and what is committed.
 
-Theory of operation
-    aiokafka rebalances eagerly. All partitions are revoked and then assigned again, most of them to the same member. In
-    between, a **gate** is shut:
+`GroupJoiner` creates a `Membership` for each consumer, and aiokafka calls it as its rebalance listener. An *epoch* is
+the time for which the member owns a partition and reads it without a jump. An offset is *open* from its fetch until it
+is settled.
 
-    - *revoked*: First the gate is shut. The pump stops starting handlers, and running ones may finish for
-      `rebalance_drain` seconds, while the whole group waits. Then the positions are committed under the old generation.
-      All state is kept. With an order, handlers that still run are cancelled before that, because we do not know yet
-      which partitions will move. A thread is waited for as long as the group waits for us.
-    - *assigned*: The committed offsets are read in one request. If a partition came back and its committed offset is
-      the one that we committed, it keeps its state, its queued messages and its running handlers. Any other partition
-      begins a new epoch, and what is left of an old epoch is dropped. Then every partition is seeked, the pump
-      continues, and the gate opens last.
+aiokafka rebalances eagerly. All partitions are revoked and then assigned again, most of them to the same member. In
+between, `is_assigned` is false and nothing is delivered:
 
-    The result of ``getmany`` counts only if the gate is open *when the call returns*. The records are then noted as
-    open without any suspension in between. It would not be enough to compare epochs before and after the call: a call
-    that lasted through a whole rebalance returns records that were read after our seek, and they would be lost.
+- *revoked*: First `is_assigned` becomes false. The pump stops starting handlers, and running ones may finish for
+  `rebalance_drain` seconds, while the whole group waits. Then the positions are committed under the old generation. All
+  state is kept. For an ordered subscriber, handlers that still run are cancelled before that, because we do not know
+  yet which partitions will move. A thread is waited for as long as the group waits for us.
+- *assigned*: The committed offsets are read in one request. If a partition came back and its committed offset is the
+  one that we committed, it keeps its state, its queued messages and its running handlers. Any other partition starts a
+  new epoch, and what is left of an old epoch is dropped. Then every partition is seeked, the pump continues, and
+  `is_assigned` becomes true last.
 
-    A commit is sent under the generation in which we got the partitions, or not at all. There is no suspension between
-    that check and the request. A refused commit is dropped, and the next one is computed from scratch. If the group has
-    removed this member (it was *fenced*), nothing is committed and nothing is kept, because other members own the
-    partitions already.
+The result of ``getmany`` counts only if `is_assigned` is true *when the call returns*. The records are then recorded as
+open without any suspension in between. It would not be enough to compare epochs before and after the call: a call that
+lasted through a whole rebalance returns records that were read after our seek, and they would be lost.
 
-    A member that cannot reach the server does not hear that it was removed. Shortly before its session can end, it
-    stops beginning handlers, and with an order it cancels the running ones. It continues after the next accepted
-    heartbeat. No heartbeats are sent while partitions are taken over. If that has taken as long as a session, no
-    handler begins before the next one either.
+A commit is sent under the generation in which we got the partitions, or not at all. There is no suspension between that
+check and the request. A refused commit is dropped, and the next one is computed from scratch. If the group has removed
+this member (it was *fenced*), nothing is committed and nothing is kept, because other members own the partitions
+already.
 
-    aiokafka only logs the exceptions of its listeners. So both listeners catch everything, and the next fetch raises
-    it.
+A member that cannot reach the server does not learn that it was removed. Shortly before its session can end, it stops
+starting handlers, and an ordered subscriber cancels the running ones. It continues after the next accepted heartbeat.
+No heartbeats are sent while partitions are taken over. If that has taken as long as a session, no handler starts before
+the next one either.
+
+aiokafka only logs the exceptions of its listeners. So both listeners catch everything, and the next fetch raises it.
 """
 
 from __future__ import annotations
@@ -50,27 +52,29 @@ from aiokafka.errors import (
 from streamfw.broker import Subscription
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw_kafka.errors import translated
-from streamfw_kafka.protocol.epochs import FetchGuard, Trail
+from streamfw_kafka.errors import translate_error
+from streamfw_kafka.protocol.epochs import FetchGuard, LastBatch
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.settings import Settings
 
 from .commits import Committer
 from .partition import UNKNOWN, OwnedPartition
-from .session import SURE, Session, limits_keys
+from .session import SAFE_FRACTION, GroupSession, has_limit_by_key
 
 log = logging.getLogger("streamfw.kafka")
 
-LOOK = 0.2  # seconds between two checks for errors that keep the gate shut
-SETTLE = 0.2  # seconds to settle the messages of threads that a handover has waited for
-TAKE_OVER = 20.0  # seconds; no heartbeats are sent meanwhile, so this is well below the session timeout
-First = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
-Fence = Callable[[Collection[TopicPartition]], Awaitable[None]]
-Inherit = Callable[[GroupConsumer, Collection[TopicPartition], dict[TopicPartition, tuple[int, str]]], Awaitable[None]]
+ERROR_CHECK_SECONDS = 0.2  # time between two checks for errors that prevent an assignment
+SETTLE_SECONDS = 0.2  # time to settle the messages of threads that a handover has waited for
+TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent meanwhile, so this is well below the session timeout
+FindStartOffsets = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
+FencePartitions = Callable[[Collection[TopicPartition]], Awaitable[None]]
+InheritProgress = Callable[
+    [GroupConsumer, Collection[TopicPartition], dict[TopicPartition, tuple[int, str]]], Awaitable[None]
+]
 
 
-class Phase(Enum):
-    """Whether the gate is open, and why not."""
+class MemberPhase(Enum):
+    """Whether the member may read its partitions, and why not."""
 
     READING = auto()
     REBALANCING = auto()  # from the revocation until the partitions are taken over
@@ -78,33 +82,33 @@ class Phase(Enum):
 
 
 class _TakeOverSteps(NamedTuple):
-    """What the joiner adds to a take-over, in this order.
+    """The steps that `GroupJoiner` adds to a take-over, in this order.
 
     - `fence`: awaited with all partitions before their committed offsets are read.
     - `inherit`: is given the partitions and their commits, and replaces those that a shared group has passed.
-    - `first`: returns where partitions without a committed offset begin.
+    - `start_offsets`: returns where partitions without a committed offset start.
     """
 
-    fence: Fence | None
-    inherit: Inherit | None
-    first: First
+    fence: FencePartitions | None
+    inherit: InheritProgress | None
+    start_offsets: FindStartOffsets
 
 
 @dataclass
-class _Counts:
+class _RebalanceCounts:
     kept: int = 0  # partitions that kept their state over a rebalance
-    fresh: int = 0  # epochs that have begun; the number of the latest
+    epochs: int = 0  # epochs that have begun; the number of the latest
     fenced: int = 0  # removals from the group
 
 
 class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore]  # aiokafka has no types
-    """The partitions of one consumer.
+    """The partitions of one consumer, and its reaction to rebalances.
 
-    - `first`, `inherit`, `fence`: see `_TakeOverSteps`.
-    - `manual`: the partitions are not assigned by the group.
-    - `thrown_out`: when the group removed this member or its predecessors.
-    - `holder`: see `AttemptNotes`.
-    - `pattern_word`: returns the word of `new_topics`.
+    - `start_offsets`, `inherit`, `fence`: see `_TakeOverSteps`.
+    - `is_manual`: the partitions are not assigned by the group.
+    - `expulsion_times`: the times at which the group removed this member or its predecessors.
+    - `holder`: the name under which commits say that this member has the partition; see `AttemptNotes`.
+    - `pattern_word`: returns the word that commits store about a topic pattern; see `new_topics`.
     """
 
     def __init__(
@@ -113,11 +117,11 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         subscription: Subscription,
         settings: Settings,
         *,
-        first: First,
-        inherit: Inherit | None = None,
-        fence: Fence | None = None,
-        manual: bool = False,
-        thrown_out: list[float] | None = None,
+        start_offsets: FindStartOffsets,
+        inherit: InheritProgress | None = None,
+        fence: FencePartitions | None = None,
+        is_manual: bool = False,
+        expulsion_times: list[float] | None = None,
         holder: str = "",
         pattern_word: Callable[[], str] = str,
         owner: Supervisor | None = None,
@@ -125,87 +129,100 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.consumer = consumer
         self._subscription = subscription
         self._settings = settings
-        self._steps = _TakeOverSteps(fence, inherit, first)
+        self._steps = _TakeOverSteps(fence, inherit, start_offsets)
         self._holder = holder
         self._pattern_word = pattern_word
-        self.manual = manual
+        self.is_manual = is_manual
 
-        self.parts: dict[TopicPartition, OwnedPartition] = {}
-        self.generation = UNKNOWN  # in which we got them
-        self.rebalances = 0
-        self.counts = _Counts()
+        # Those that the member owns, or owned before the current rebalance.
+        self.partitions: dict[TopicPartition, OwnedPartition] = {}
+        self.generation = UNKNOWN  # the group's generation in which we got them
+        self.rebalance_count = 0  # completed take-overs
+        self.counts = _RebalanceCounts()
 
-        self.phase = Phase.HALTED
+        self.phase = MemberPhase.HALTED  # see `is_assigned` and `is_rebalancing`
         self.closed = False  # no phase, because aiokafka may still rebalance while the member leaves
-        self.opened = asyncio.Event()  # wakes a fetch at the gate, also for a failure or a stop
-        self.failure: BrokerError | None = None
+        # Wakes a fetch that waits for the assignment, also for a failure or a stop.
+        self.assigned_event = asyncio.Event()
+        self.failure: BrokerError | None = None  # an error from the background, which the next fetch raises
         self.unassigned: str | None = None  # for health: the partitions that a rebalance has left without an owner
 
         self.tasks = Supervisor(owner)
-        self.chores = self.tasks.child()  # these tasks end before the last commit
+        self.background_tasks = self.tasks.child()  # these tasks end before the last commit
         self.committer = Committer(self, subscription, settings)
-        self._session = Session(subscription, settings, self._doubt, [] if thrown_out is None else thrown_out)
-        FetchGuard(consumer._client, self._trail_at)
-        consumer.on_heartbeat = self._heard
+        self._session = GroupSession(
+            subscription, settings, self._on_session_in_doubt, [] if expulsion_times is None else expulsion_times
+        )
+        FetchGuard(consumer._client, self._last_batch_at)
+        consumer.on_heartbeat = self._record_heartbeat
 
-    def _trail_at(self, tp: TopicPartition, offset: int) -> Trail | None:
-        part = self.parts.get(tp)
-        return part.trail if part is not None and self.consumer.read_to(tp) == offset else None
-
-    @property
-    def gate(self) -> bool:
-        """Whether the gate is open."""
-        return self.phase is Phase.READING
-
-    @property
-    def rebalancing(self) -> bool:
-        """Whether a rebalance has shut the gate."""
-        return self.phase is Phase.REBALANCING
+    def _last_batch_at(self, tp: TopicPartition, offset: int) -> LastBatch | None:
+        """Return the last fetched batch of a partition for `FetchGuard`, if its next offset to read is
+        still `offset`.
+        """
+        partition = self.partitions.get(tp)
+        return partition.last_batch if partition is not None and self.consumer.next_offset(tp) == offset else None
 
     @property
-    def ours(self) -> bool:
+    def is_assigned(self) -> bool:
+        """Whether the member has its assignment and may deliver records.
+
+        False during a rebalance, a seek and a stop.
+        """
+        return self.phase is MemberPhase.READING
+
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether a rebalance is under way."""
+        return self.phase is MemberPhase.REBALANCING
+
+    @property
+    def owns_partitions(self) -> bool:
         """Whether this member still owns its partitions, so that its commits are valid."""
-        if self.manual:
+        if self.is_manual:
             return True
         return self.generation > 0 and self.consumer.generation == self.generation
 
-    def fail(self, error: BaseException, what: str) -> None:
+    def fail(self, error: BaseException, action: str) -> None:
         """Let the next fetch raise this error."""
         if self.failure is None:
-            self.failure = error if isinstance(error, BrokerError) else translated(error, what)
-        self.opened.set()
+            self.failure = error if isinstance(error, BrokerError) else translate_error(error, action)
+        self.assigned_event.set()
         self.consumer.interrupt()
 
     # -- the session
 
-    def _heard(self, sent: float) -> None:
-        """Note that the session was alive at this monotonic time."""
-        if self.manual or self.closed:
+    def _record_heartbeat(self, sent_at: float) -> None:
+        """Record that the session was alive at this monotonic time, and resume the pump if that was in doubt."""
+        if self.is_manual or self.closed:
             return
-        is_alive = self._session.extend(sent)
-        if is_alive and self._session.in_doubt and self.gate and self.ours:
+        is_alive = self._session.extend(sent_at)
+        if is_alive and self._session.in_doubt and self.is_assigned and self.owns_partitions:
             self._session.in_doubt = False
-            self._drop_lost()
+            self._resume_without_lost()
 
-    def _doubt(self) -> None:
-        if not self.parts:
+    def _on_session_in_doubt(self) -> None:
+        """Stop the handlers, because no heartbeat was accepted for so long that the session may end."""
+        if not self.partitions:
             return
-        if self.gate and not self._session.in_doubt:
+        if self.is_assigned and not self._session.in_doubt:
             log.warning("%r: its session may end, so no handler runs until the server answers", self._subscription)
         self._session.in_doubt = True
-        self.begin_nothing()
+        self.halt_handlers()
 
-    def begin_nothing(self) -> None:
-        """Start no new handlers and end the ordered ones, because the group has or may have removed this member. The
-        pump continues when the member has joined again, or has learnt that it still is one."""
+    def halt_handlers(self) -> None:
+        """Start no new handlers and cancel the ordered ones, because the group has or may have removed this member.
+
+        The pump continues when the member has joined again, or has learnt that it still is one.
+        """
         self._subscription.pump.hold()
         self._subscription.pump.cancel_ordered(lambda _: True)
 
     async def hand_over(self, since: float) -> None:
-        """End the ordered handlers. `since`: the monotonic time from which the group waits for this member."""
+        """Cancel the ordered handlers. `since`: the monotonic time from which the group waits for this member."""
         settings = self._settings
-        left = since + SURE * settings.rebalance_timeout - settings.heartbeat - time.monotonic()
-        if not await self._subscription.pump.hand_over(left):
+        seconds_left = since + SAFE_FRACTION * settings.rebalance_timeout - settings.heartbeat - time.monotonic()
+        if not await self._subscription.pump.hand_over(seconds_left):
             text = "%r: a handler has outlasted rebalance_timeout=%g s; another process may handle its key meanwhile"
             log.warning(text, self._subscription, settings.rebalance_timeout)
 
@@ -213,60 +230,65 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
 
     async def on_partitions_revoked(self, revoked: set[TopicPartition]) -> None:
         """Called by aiokafka before it joins again. Heartbeats continue."""
-        self.phase = Phase.REBALANCING
-        self.opened.clear()
-        if not self.parts:
+        self.phase = MemberPhase.REBALANCING
+        self.assigned_event.clear()
+        if not self.partitions:
             return
         try:
-            await self._give_up()
+            await self._release_partitions()
         except Exception as error:
             self.fail(error, f"giving up partitions of group {self._subscription.group!r}")
 
-    async def _give_up(self) -> None:
-        was_ours = self.ours
-        began = time.monotonic()
+    async def _release_partitions(self) -> None:
+        """Let handlers finish and commit for the next owners. If the group has removed this member, drop everything."""
+        was_owner = self.owns_partitions
+        started_at = time.monotonic()
         self._subscription.pump.hold()
-        if was_ours:
-            await self._drain(began)
+        if was_owner:
+            await self._drain(started_at)
         if self._subscription.ordered_by is None:
-            self.begin_nothing()  # A message that is still in its middleware may move with its partition.
-        await self.committer.end_commit_in_flight()
-        if was_ours:
-            await self.committer.wait_written(self._settings.rebalance_drain)
-            self.committer.let_go()
+            self.halt_handlers()  # A message that is still in its middleware may move with its partition.
+        await self.committer.finish_commit_in_flight()
+        if was_owner:
+            await self.committer.wait_for_rewrite(self._settings.rebalance_drain)
+            self.committer.mark_clean_release()
             await self.committer.commit()
         else:
             self._accept_removal()
 
-    async def _drain(self, began: float) -> None:
-        """Let running handlers finish. End the late ones that must not run beside those of the next owner."""
+    async def _drain(self, started_at: float) -> None:
+        """Let running handlers finish. Cancel the late ones that must not run beside those of the next owner."""
         pump = self._subscription.pump
         # With ordered or batched messages, a queued message may be older than finished ones. It would hold the
         # position back, and the finished ones would be repeated. So it may still run.
-        is_quiet = await pump.quiesce(self._settings.rebalance_drain, holds_back)
+        is_idle = await pump.quiesce(self._settings.rebalance_drain, holds_back)
         if self._subscription.ordered_by is not None:
-            if not is_quiet:
+            if not is_idle:
                 text = "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it"
                 log.warning(text, self._subscription, self._settings.rebalance_drain)
-            await self.hand_over(began)
-            await pump.quiesce(SETTLE)
-        elif limits_keys(self._subscription) and not is_quiet:
-            await self.hand_over(began)
+            await self.hand_over(started_at)
+            await pump.quiesce(SETTLE_SECONDS)
+        elif has_limit_by_key(self._subscription) and not is_idle:
+            await self.hand_over(started_at)
 
     def _accept_removal(self) -> None:
+        """Drop all partitions after the group has removed this member.
+
+        Fail if another process has the same static name.
+        """
         self.counts.fenced += 1
         self.consumer.forget_assignment()
         log.warning(
             "%r: we were taken for dead and left the group; what was not committed comes again", self._subscription
         )
         self.drop_all()
-        if (twin := self._session.note_removal()) is not None:
-            self.fail(twin, "")
+        if (duplicate_error := self._session.record_removal()) is not None:
+            self.fail(duplicate_error, "")
 
     async def on_partitions_assigned(self, assigned: set[TopicPartition]) -> None:
         """Called by aiokafka after it has joined. No heartbeats are sent until it returns."""
         try:
-            async with asyncio.timeout(TAKE_OVER):
+            async with asyncio.timeout(TAKE_OVER_TIMEOUT_SECONDS):
                 await self.take_over(assigned)
         except Exception as error:
             self.fail(error, f"taking over partitions in group {self._subscription.group!r}")
@@ -277,188 +299,196 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         if self._steps.fence is not None:
             await self._steps.fence(assigned)
         stable = self._steps.fence is not None
-        left = {tp: part.committed for tp, part in self.parts.items()}
+        committed_before = {tp: partition.committed for tp, partition in self.partitions.items()}
         committed = await consumer.committed_offsets(assigned, stable=stable) if assigned else {}
         if self._steps.inherit is not None:
             await self._steps.inherit(consumer, assigned, committed)
-        unknown = [tp for tp in assigned if tp not in committed and not self._keeps(tp, UNKNOWN)]
-        first = await self._steps.first(unknown) if unknown else {}
+        uncommitted = [tp for tp in assigned if tp not in committed and not self._keeps_state(tp, UNKNOWN)]
+        start_offsets = await self._steps.start_offsets(uncommitted) if uncommitted else {}
         pattern_word = self._pattern_word()
-        before = self.parts
-        self.parts = {}
+        previous = self.partitions
+        self.partitions = {}
         for tp in sorted(assigned):
             offset, text = committed.get(tp, (UNKNOWN, ""))
-            part = before.get(tp)
-            if part is not None and part.is_still_ours(offset, left[tp]):
-                part.committed = max(part.committed, offset)
-                part.notes.hold(True)
+            partition = previous.get(tp)
+            if partition is not None and partition.is_still_owned(offset, committed_before[tp]):
+                partition.committed = max(partition.committed, offset)
+                partition.attempts.set_claimed(True)
                 self.counts.kept += 1
-                before.pop(tp)
+                previous.pop(tp)
             else:
-                part = self._new_part(tp, first.get(tp, offset), offset, text)
-            if part.pattern_word != pattern_word:
-                part.pattern_word = pattern_word
-                part.notes.changes += 1
-            self.parts[tp] = part
-            consumer.seek(tp, part.mark.end)
-        for part in before.values():
-            self._end(part)
+                partition = self._new_partition(tp, start_offsets.get(tp, offset), offset, text)
+            if partition.pattern_word != pattern_word:
+                partition.pattern_word = pattern_word
+                partition.attempts.changes += 1
+            self.partitions[tp] = partition
+            consumer.seek(tp, partition.watermark.end)
+        for partition in previous.values():
+            self._end_epoch(partition)
         self.generation = consumer.generation
-        consumer.tell_assignor(self.generation)
-        self._go_on()
+        consumer.set_assignor_generation(self.generation)
+        self._resume_reading()
 
-    def _go_on(self) -> None:
-        self._drop_lost()  # continue; a member that was fenced during a join gets no call of on_partitions_revoked
-        if self.parts:
-            log.info("group %r reads %s", self._subscription.group, ", ".join(map(_named, sorted(self.parts))))
+    def _resume_reading(self) -> None:
+        # Resumes the pump; a member that was fenced during a join gets no call of on_partitions_revoked.
+        self._resume_without_lost()
+        if self.partitions:
+            log.info(
+                "group %r reads %s",
+                self._subscription.group,
+                ", ".join(map(_format_partition, sorted(self.partitions))),
+            )
         else:
             text = "group %r: other members read all partitions of %r"
             log.info(text, self._subscription.group, self._subscription.name)
-        self.rebalances += 1
+        self.rebalance_count += 1
         self.committer.trouble = None  # reading the committed offsets has just worked
-        self.phase = Phase.READING
-        self._heard(self.consumer.assignment_asked_at)
-        self.opened.set()
-        self.committer.hurry()
+        self.phase = MemberPhase.READING
+        self._record_heartbeat(self.consumer.assignment_requested_at)
+        self.assigned_event.set()
+        self.committer.commit_soon()
 
-    def _keeps(self, tp: TopicPartition, committed: int) -> bool:
-        part = self.parts.get(tp)
-        return part is not None and part.is_still_ours(committed, part.committed)
+    def _keeps_state(self, tp: TopicPartition, committed: int) -> bool:
+        partition = self.partitions.get(tp)
+        return partition is not None and partition.is_still_owned(committed, partition.committed)
 
-    def _new_part(self, tp: TopicPartition, start: int, committed: int, text: str = "") -> OwnedPartition:
-        self.counts.fresh += 1
-        return OwnedPartition(tp, start, committed, self.counts.fresh, text, self._holder)
+    def _new_partition(self, tp: TopicPartition, start: int, committed: int, text: str = "") -> OwnedPartition:
+        self.counts.epochs += 1
+        return OwnedPartition(tp, start, committed, self.counts.epochs, text, self._holder)
 
     def restart(self, tp: TopicPartition, position: int) -> None:
         """Read a partition from another offset, as a new epoch. Its queued messages are dropped."""
-        self._renew(tp, position, UNKNOWN)
+        self._start_new_epoch(tp, position, UNKNOWN)
         self.consumer.seek(tp, position)
-        self.committer.hurry()
-        self._drop_lost()
+        self.committer.commit_soon()
+        self._resume_without_lost()
 
-    def _renew(self, tp: TopicPartition, position: int, committed: int) -> None:
-        old = self.parts.get(tp)
-        if old is not None:
-            self._end(old)
-        self.parts[tp] = self._new_part(tp, position, committed)
-        self.parts[tp].pattern_word = self._pattern_word()
+    def _start_new_epoch(self, tp: TopicPartition, position: int, committed: int) -> None:
+        previous = self.partitions.get(tp)
+        if previous is not None:
+            self._end_epoch(previous)
+        self.partitions[tp] = self._new_partition(tp, position, committed)
+        self.partitions[tp].pattern_word = self._pattern_word()
 
-    async def move(self, wanted: Mapping[TopicPartition, int], rebalances: int) -> None:
+    async def seek(self, offsets: Mapping[TopicPartition, int], rebalances: int) -> None:
         """Read these partitions from other offsets, and commit those. This works like a rebalance: no new handlers
         start, running ones may finish, and all partitions are seeked, because the records of a read that is under way
         are discarded. `rebalances` is the number of rebalances when the partitions were chosen.
 
         Raises a `BrokerError`; then nothing has moved.
         """
-        self.check_still(rebalances)
+        self.check_not_rebalanced(rebalances)
         pump = self._subscription.pump
-        self.phase = Phase.HALTED
-        self.opened.clear()
+        self.phase = MemberPhase.HALTED
+        self.assigned_event.clear()
         pump.hold()
         try:
             await pump.quiesce(self._settings.rebalance_drain)
-            await self.committer.end_commit_in_flight()
-            self.check_still(rebalances, Phase.HALTED)
-            await self.committer.run_seek(self._commit_move(wanted))
+            await self.committer.finish_commit_in_flight()
+            self.check_not_rebalanced(rebalances, MemberPhase.HALTED)
+            await self.committer.run_seek_commit(self._commit_seek(offsets))
         except (KafkaError, TimeoutError) as error:
-            raise translated(error, f"moving group {self._subscription.group!r}") from error
+            raise translate_error(error, f"moving group {self._subscription.group!r}") from error
         finally:
-            # Otherwise the rebalance opens the gate, or it stays shut.
-            if self.phase is Phase.HALTED and not self.closed:
-                self.phase = Phase.READING
+            # Otherwise a rebalance resumes reading, or the member is leaving.
+            if self.phase is MemberPhase.HALTED and not self.closed:
+                self.phase = MemberPhase.READING
                 self.rewind()
                 pump.release(drop=_is_lost)
-                self.opened.set()
+                self.assigned_event.set()
                 if self._holder:
-                    self.committer.hurry()
+                    self.committer.commit_soon()
 
     def rewind(self) -> None:
         """Continue from our own positions. If ``getmany`` raised for one partition, the records that it had taken from
         others are lost, but aiokafka's positions are already behind them."""
-        if not self.gate:
-            return  # all partitions are seeked before the gate opens
-        for tp, part in self.parts.items():
+        if not self.is_assigned:
+            return  # all partitions are seeked before reading resumes
+        for tp, partition in self.partitions.items():
             try:
-                self.consumer.seek(tp, part.mark.end)
+                self.consumer.seek(tp, partition.watermark.end)
             except IllegalStateError:  # the pattern now matches other topics, and a rebalance follows
                 return
 
-    def check_still(self, rebalances: int, phase: Phase = Phase.READING) -> None:
+    def check_not_rebalanced(self, rebalances: int, phase: MemberPhase = MemberPhase.READING) -> None:
         """Raise `BrokerUnavailable` if the partitions have moved since `rebalances` rebalances, or `phase` is over."""
-        if self.phase is not phase or self.rebalances != rebalances or not self.ours:
+        if self.phase is not phase or self.rebalance_count != rebalances or not self.owns_partitions:
             raise BrokerUnavailable(f"{self._subscription!r}: its partitions are just moving; seek again")
 
-    async def _commit_move(self, offsets: Mapping[TopicPartition, int]) -> bool:
+    async def _commit_seek(self, offsets: Mapping[TopicPartition, int]) -> bool:
         try:
             await self.consumer.commit_once(offsets, self._settings.commit_timeout)
         except BaseException:
             # The request may have arrived, so the old offset is committed again.
-            for tp in offsets.keys() & self.parts.keys():
-                self.parts[tp].committed = UNKNOWN
+            for tp in offsets.keys() & self.partitions.keys():
+                self.partitions[tp].committed = UNKNOWN
             raise
         if not self.closed:
             for tp, offset in offsets.items():
-                self._renew(tp, offset, offset)
+                self._start_new_epoch(tp, offset, offset)
         return True
 
-    def _end(self, part: OwnedPartition) -> None:
-        part.live = False
+    def _end_epoch(self, partition: OwnedPartition) -> None:
+        partition.is_live = False
 
-    def begin_leaving(self) -> None:
-        """Shut the gate, and wake a fetch that waits at it."""
+    def start_leaving(self) -> None:
+        """Stop delivering, and wake a fetch that waits for the assignment."""
         self.closed = True
-        if self.gate:
-            self.phase = Phase.HALTED
-        self.opened.set()
+        if self.is_assigned:
+            self.phase = MemberPhase.HALTED
+        self.assigned_event.set()
 
     def drop_all(self) -> None:
         """Give up all partitions and drop their queued messages."""
         self._session.stop_timer()
-        for part in self.parts.values():
-            self._end(part)
-        self.parts = {}
-        self._drop_lost()
+        for partition in self.partitions.values():
+            self._end_epoch(partition)
+        self.partitions = {}
+        self._resume_without_lost()
         self._subscription.pump.hold()
 
-    def _drop_lost(self) -> None:
-        """Continue the pump without lost deliveries. It has to be held first, or it would not look at its queue."""
+    def _resume_without_lost(self) -> None:
+        """Resume the pump without the deliveries of lost partitions.
+
+        It is paused first, or it would not check its queue.
+        """
         self._subscription.pump.hold()
         self._subscription.pump.release(drop=_is_lost)
 
-    async def wait_opened(self) -> None:
-        """Wait a moment for the gate to open. Raises a `BrokerError` if an error keeps it shut."""
+    async def wait_for_assignment(self) -> None:
+        """Wait a moment for the assignment. Raises a `BrokerError` if an error prevents it."""
         try:
-            async with asyncio.timeout(LOOK):
-                await self.opened.wait()
+            async with asyncio.timeout(ERROR_CHECK_SECONDS):
+                await self.assigned_event.wait()
         except TimeoutError:
             pass
-        self.raise_errors()
+        self.raise_group_errors()
 
-    def raise_errors(self) -> None:
+    def raise_group_errors(self) -> None:
         """Raise an error of the group that aiokafka keeps for the next read."""
         try:
             self.consumer.raise_errors()
         except KafkaError as error:
-            raise translated(error, f"joining group {self._subscription.group!r}") from error
+            raise translate_error(error, f"joining group {self._subscription.group!r}") from error
 
     def check(self) -> None:
         """Raise an error that happened in the background."""
         if self.failure is not None:
             raise self.failure
-        if not self.consumer.coordinated and not self.closed and not self.manual:
+        if not self.consumer.is_coordinating and not self.closed and not self.is_manual:
             raise BrokerUnavailable(f"{self._subscription!r}: the client's group task has ended in silence")
 
 
 def holds_back(delivery: object) -> bool:
-    """See `Source.holds_back`."""
-    part: OwnedPartition = delivery.part  # type: ignore[attr-defined]
-    return part.live and part.mark.behind(delivery.offset)  # type: ignore[attr-defined]
+    """Return whether a queued delivery keeps finished later messages from being committed; see `Source.holds_back`."""
+    partition: OwnedPartition = delivery.owned_partition  # type: ignore[attr-defined]
+    return partition.is_live and partition.watermark.behind(delivery.offset)  # type: ignore[attr-defined]
 
 
-def _named(tp: TopicPartition) -> str:
+def _format_partition(tp: TopicPartition) -> str:
     return f"{tp.topic}-{tp.partition}"
 
 
 def _is_lost(delivery: object) -> bool:
-    part: OwnedPartition = delivery.part  # type: ignore[attr-defined]
-    return not part.live
+    partition: OwnedPartition = delivery.owned_partition  # type: ignore[attr-defined]
+    return not partition.is_live

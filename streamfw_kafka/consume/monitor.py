@@ -1,20 +1,20 @@
-"""Detects sources that have stopped without an error: a silent consumer, a lost membership, one message that blocks a
-partition, or a server that does not answer.
+"""Detects sources that have stopped without an error: an unresponsive consumer, a lost membership, one message that
+blocks a partition, or a server that does not answer.
 
-Theory of operation
-    Once a second the monitor compares positions and counters with the last time, without any I/O. Only if that leaves a
-    doubt, it asks the server over another connection, at most every `ASK` seconds. It asks where partitions end that
-    had no answered fetch lately, or that should have more records. Without own partitions, it asks who has them.
+Once a second the monitor compares positions and counters with the last time, without any I/O. Only if that leaves a
+doubt, it queries the server over another connection, at most every `QUERY_INTERVAL` seconds. It requests the ends of
+partitions that had no answered fetch lately, or that should have more records. If the member has no partitions, it asks
+who has them.
 
-    - *Stalled*: The partition has more records, a fetch is waiting, the partition is not full, and its position has not
-      moved for `STALL` seconds. After twice that time the source is opened again. If it then stalls at the same offset,
-      the next attempt takes twice as long.
-    - *Blocked*: The partition is full (`open_limit`, `window_limit`) behind one unsettled message. The client is not at
-      fault, and a new source would read the same message again, so this is only reported.
-    - *Fenced*, *no heartbeats*, *joining* and *no partitions* are explained at their methods.
+- *Stalled*: The partition has more records, a fetch is waiting, the partition is not full, and its position has not
+  moved for `STALL_AFTER` seconds. After twice that time the source is opened again. If it then stalls at the same
+  offset, the next attempt takes twice as long.
+- *Blocked*: The partition is full (`open_limit`, `window_limit`) behind one unsettled message. The client is not at
+  fault, and a new source would read the same message again, so this is only reported.
+- *Fenced*, *no heartbeats*, *joining* and *no partitions* are explained at their methods.
 
-    The monitor has its own clock, which advances by at most two seconds per look. If a process was suspended or blocked
-    for an hour, nothing has waited for an hour.
+The monitor has its own clock, which advances by at most two seconds per check. If a process was suspended or blocked
+for an hour, nothing has waited for an hour.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from datetime import UTC, datetime
 from aiokafka import TopicPartition
 
 from streamfw.broker import Health, SourceState
-from streamfw.contracts.supervisor import DONE, Pause
+from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
 from streamfw_kafka.admin.group_status import PartitionStatus
-from streamfw_kafka.protocol.link import quota_text
+from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.log_reader import record_at
 from streamfw_kafka.protocol.records import message_id_of
 
@@ -42,202 +42,222 @@ from .partition import OwnedPartition
 log = logging.getLogger("streamfw.kafka")
 
 # Seconds of the monitor's own clock.
-EVERY = 1.0  # between two looks
-ASK = 5.0  # between two questions, and how long a position may stand before the server is asked
-ANSWER = 5.0  # to wait for an answer
-QUIET = 5.0  # without an answered heartbeat before it is reported
-STALL = 30.0  # without progress before a partition counts as stalled
-REMIND = 300.0  # between two warnings about the same blocked offset
-PATIENCE = 32  # the longest delay before a stalled source is opened again, as a multiple of the first one
+CHECK_INTERVAL = 1.0  # between two checks
+QUERY_INTERVAL = 5.0  # between two queries, and how long a position may stand still before the server is queried
+QUERY_TIMEOUT = 5.0  # to wait for a response
+REPORT_AFTER = 5.0  # without an answered heartbeat before it is reported
+STALL_AFTER = 30.0  # without progress before a partition counts as stalled
+WARNING_INTERVAL = 300.0  # between two warnings about the same blocked offset
+MAX_STALL_FACTOR = 32  # the longest delay before a stalled source is opened again, as a multiple of the first one
 
 
-class _Seen:
+class _PartitionProgress:
     """What the monitor knows of a partition in its current epoch. Times are of the monitor's clock."""
 
-    __slots__ = ("answer", "behind", "end", "full", "learned", "low", "moved", "part", "position", "warned")
+    __slots__ = (
+        "blocking_offset",
+        "end",
+        "end_learned_at",
+        "full_since",
+        "lagging_since",
+        "last_response",
+        "last_warning",
+        "moved_at",
+        "partition",
+        "position",
+    )
 
-    def __init__(self, part: OwnedPartition, now: float) -> None:
-        self.part = part
-        self.position = part.mark.end
-        self.moved = now  # when the position last moved, or did not have to
-        self.answer: int | None = None  # time of the last answered fetch
-        self.end: int | None = None
-        self.learned = now  # when the end was last heard
-        self.behind: float | None = None  # since when the partition has records behind this position
-        self.low = -1  # the offset that the partition is full behind,
-        self.full: float | None = None  # and since when
-        self.warned: tuple[int, float] | None = None  # the last warning: its offset and time
+    def __init__(self, partition: OwnedPartition, now: float) -> None:
+        self.partition = partition
+        self.position = partition.watermark.end  # the next offset to read, at the last check
+        self.moved_at = now  # when the position last moved, or did not have to
+        self.last_response: int | None = None  # time of the last answered fetch
+        self.end: int | None = None  # where the partition ends (None: unknown)
+        self.end_learned_at = now  # when the end was last reported
+        self.lagging_since: float | None = None  # since when the partition has records behind this position
+        self.blocking_offset = -1  # the offset that the partition is full behind
+        self.full_since: float | None = None  # since when it has been that
+        self.last_warning: tuple[int, float] | None = None  # its offset and time
 
-    def rest(self, now: float) -> None:
-        """Note that the position does not have to move now."""
-        self.moved = now
-        self.behind = None
+    def reset_stall(self, now: float) -> None:
+        """Record that the position does not have to move now."""
+        self.moved_at = now
+        self.lagging_since = None
 
 
 class SourceMonitor:
-    """Monitors one source, also after it was opened again. `fetching` tells whether a fetch is waiting. `stands` tells
-    whether a partition is damaged, which is reported elsewhere."""
+    """Monitors one source, also after it was opened again.
+
+    `is_fetching` returns whether a fetch is waiting. `is_damaged` returns whether a partition has stopped at damaged
+    records, which is reported elsewhere.
+    """
 
     def __init__(
-        self, opening: GroupJoiner, fetching: Callable[[], bool], stands: Callable[[OwnedPartition], bool]
+        self, joiner: GroupJoiner, is_fetching: Callable[[], bool], is_damaged: Callable[[OwnedPartition], bool]
     ) -> None:
-        self._opening = opening
-        self._settings = opening.settings
-        self._cluster = opening.cluster
-        self._subscription = opening.subscription
-        self._fetching = fetching
-        self._stands = stands
-        self._manual = opening.topic.partitions is not None
-        self._stood: dict[
+        self._joiner = joiner
+        self._settings = joiner.settings
+        self._cluster = joiner.cluster
+        self._subscription = joiner.subscription
+        self._is_fetching = is_fetching
+        self._is_damaged = is_damaged
+        self._is_manual = joiner.topic.partitions is not None
+        self._earlier_stalls: dict[
             TopicPartition, tuple[int, int]
-        ] = {}  # the offset that the source was opened again for, and the next delay
-        self.clock = 0.0
-        self._looked = 0.0
+        ] = {}  # the offset that the source was opened again for, and the factor of the next delay
+        self.clock = 0.0  # the monitor's own, in seconds
+        self._checked_at = 0.0  # loop time
 
-    def begin(self, group: Membership, now: float) -> None:
+    def start(self, membership: Membership, now: float) -> None:
         """Monitor a new membership, from `now` on (loop time)."""
-        self._group = group
-        self._consumer = group.consumer
-        self._looked = now
-        self._seen: dict[TopicPartition, _Seen] = {}
-        self._shut: float | None = None  # since when the gate is shut
-        self._fenced: float | None = None  # since when this is no member, without joining again
-        # The number of accepted heartbeats, and when the last one came.
-        self._beats = -1
-        self._beat_at = self.clock
-        # Without own partitions: how many have no owner, and who has the others.
-        self._free = 0
-        self._elsewhere = ""
-        self._free_since: float | None = None
-        self._asked = self.clock - ASK
-        self._unanswered = ""
-        self._unwarned: dict[TopicPartition, str] = {}
-        self._problems: list[tuple[SourceState, str]] = []
-        self._details: list[str] = []
+        self._membership = membership
+        self._consumer = membership.consumer
+        self._checked_at = now
+        self._progress: dict[TopicPartition, _PartitionProgress] = {}  # of each partition that the member owns
+        self._unassigned_since: float | None = None  # since when the member waits for its assignment
+        self._fenced_since: float | None = None  # since when this is no member, without joining again
+        self._heartbeat_count = -1  # accepted heartbeats
+        self._heartbeat_at = self.clock  # when the last one came
+        self._unowned_count = 0  # while this member has no partitions: how many have no owner
+        self._owners_detail = ""  # for health: who has the others
+        self._unowned_since: float | None = None  # since when some have no owner
+        self._queried_at = self.clock - QUERY_INTERVAL  # when the server was last queried
+        self._query_failure = ""  # why the last query failed, or empty
+        self._to_warn: dict[TopicPartition, str] = {}  # a set of the blocked partitions whose warning is due
+        self._problems: list[tuple[SourceState, str]] = []  # the findings of the last check that fail health
+        self._details: list[str] = []  # the findings of the last check that only inform
 
     async def step(self) -> None:
-        """Wait a second, look, and ask the server in doubt."""
-        await asyncio.sleep(EVERY)
-        self.look(asyncio.get_running_loop().time())
-        if self._in_doubt():
-            self._group.chores.repeat("asking about the partitions", self._ask, retry=ASK)
+        """Wait a second and check the source. If that leaves a doubt, start a query of the server."""
+        await asyncio.sleep(CHECK_INTERVAL)
+        self.check(asyncio.get_running_loop().time())
+        if self._needs_query():
+            self._membership.background_tasks.repeat(
+                "asking about the partitions", self._query_server, retry=QUERY_INTERVAL
+            )
 
     # -- results
 
     def health(self) -> Health:
         """Summarise the state in one line."""
-        group = self._group
+        membership = self._membership
         if trouble := self._cluster.nodes.connector.login_trouble:
             return Health(False, trouble, "away")
-        if group.closed:
+        if membership.closed:
             return Health(False, "it is being opened again", "away")
-        if not group.gate and not group.rebalances:
+        if not membership.is_assigned and not membership.rebalance_count:
             return Health(False, "joining the consumer group", "blocked")
         problems = list(self._problems)
-        if group.committer.trouble is not None:
-            problems.insert(0, ("blocked", f"commits are not accepted: {group.committer.trouble}"))
-        if group.unassigned is not None:
-            problems.append(("blocked", group.unassigned))
-        if self._unanswered:
-            problems.append(("away", self._unanswered))
+        if membership.committer.trouble is not None:
+            problems.insert(0, ("blocked", f"commits are not accepted: {membership.committer.trouble}"))
+        if membership.unassigned is not None:
+            problems.append(("blocked", membership.unassigned))
+        if self._query_failure:
+            problems.append(("away", self._query_failure))
         if problems:
-            state = "away" if self._unanswered else problems[0][0]
+            state = "away" if self._query_failure else problems[0][0]
             return Health(False, "; ".join(text for _, text in problems), state)
-        known = self._known(lambda name: name != self._opening.retry_name)
-        if self._opening.retry_name is not None:
-            known += f"; retry topic: {self._known(lambda name: name == self._opening.retry_name)}"
-        detail = "; ".join((known, *self._details))
-        if not group.gate or not group.parts:
+        summary = self._summarize(lambda name: name != self._joiner.retry_topic_name)
+        if self._joiner.retry_topic_name is not None:
+            summary += f"; retry topic: {self._summarize(lambda name: name == self._joiner.retry_topic_name)}"
+        detail = "; ".join((summary, *self._details))
+        if not membership.is_assigned or not membership.partitions:
             return Health(True, detail, "standby")
         return Health(True, detail, "limited" if self._consumer.throttled else None)
 
-    async def unread(self) -> list[tuple[TopicPartition, int]]:
-        """Return the positions of our partitions that have more records and room for them. The server is asked only if
-        the last known end suggests some."""
+    async def unread_positions(self) -> list[tuple[TopicPartition, int]]:
+        """Return the positions of our partitions that have more records and are not full.
+
+        The server is queried only if the last known end suggests some.
+        """
         if self._consumer.throttled:
             return []
         positions: dict[TopicPartition, int] = {}
-        for tp, part in self._group.parts.items():
-            position = self._consumer.read_to(tp)
-            if position is None or part.full(*self._opening.limits()) or self._stands(part):
+        for tp, partition in self._membership.partitions.items():
+            position = self._consumer.next_offset(tp)
+            if position is None or partition.is_full(*self._joiner.partition_limits()) or self._is_damaged(partition):
                 continue
             if position < (self.end_of(tp) or 0):
                 positions[tp] = position
         if not positions:
             return []
-        ends = await self._cluster.latest(positions)
+        ends = await self._cluster.latest_offsets(positions)
         return [(tp, position) for tp, position in positions.items() if position < ends[tp]]
 
-    def _known(self, among: Callable[[str], bool]) -> str:
-        parts = {tp: part for tp, part in list(self._group.parts.items()) if among(tp.topic)}
-        return f"{len(parts)} partition{'' if len(parts) == 1 else 's'}, lag {self._lag(parts)}"
+    def _summarize(self, includes_topic: Callable[[str], bool]) -> str:
+        partitions = {
+            tp: partition for tp, partition in list(self._membership.partitions.items()) if includes_topic(tp.topic)
+        }
+        return f"{len(partitions)} partition{'' if len(partitions) == 1 else 's'}, lag {self._lag(partitions)}"
 
     def end_of(self, tp: TopicPartition) -> int | None:
-        """Return where a partition ends, from the last fetch or the last question."""
-        seen = self._seen.get(tp)
-        part = self._group.parts.get(tp)
-        answer, end = self._consumer.heard(tp)
-        if seen is not None and seen.answer == answer:
-            end = seen.end
-        return None if end is None or part is None else max(end, part.mark.end)
+        """Return where a partition ends, from the last fetch or the last query."""
+        progress = self._progress.get(tp)
+        partition = self._membership.partitions.get(tp)
+        response_time, end = self._consumer.last_fetch(tp)
+        if progress is not None and progress.last_response == response_time:
+            end = progress.end
+        return None if end is None or partition is None else max(end, partition.watermark.end)
 
-    def status(self, part: OwnedPartition) -> PartitionStatus:
+    def status(self, partition: OwnedPartition) -> PartitionStatus:
         """Return the state of a partition."""
-        mark = part.mark.position
-        end = self.end_of(part.tp)
-        is_open = part.mark.open > 0
+        settled_to = partition.watermark.position
+        end = self.end_of(partition.tp)
+        is_open = partition.watermark.open > 0
         return PartitionStatus(
-            topic=part.tp.topic,
-            partition=part.tp.partition,
-            committed=None if part.committed < 0 else part.committed,
-            mark=mark,
-            read_to=max(part.mark.end, self._consumer.read_to(part.tp) or 0),
-            open=part.mark.open,
-            blocking=mark if is_open else None,
-            since=part.since if is_open and part.blocking == mark else None,
+            topic=partition.tp.topic,
+            partition=partition.tp.partition,
+            committed=None if partition.committed < 0 else partition.committed,
+            mark=settled_to,
+            read_to=max(partition.watermark.end, self._consumer.next_offset(partition.tp) or 0),
+            open=partition.watermark.open,
+            blocking=settled_to if is_open else None,
+            since=partition.blocking_since if is_open and partition.blocking_offset == settled_to else None,
             end=end,
-            lag=None if end is None else max(0, end - mark),
+            lag=None if end is None else max(0, end - settled_to),
         )
 
     def lag(self) -> int:
         """Return the number of messages between the settled positions and the ends of our partitions. Thread-safe."""
-        return self._lag(dict(self._group.parts))
+        return self._lag(dict(self._membership.partitions))
 
-    def _lag(self, parts: Mapping[TopicPartition, OwnedPartition]) -> int:
-        return sum(max(0, (self.end_of(tp) or 0) - part.low) for tp, part in parts.items())
+    def _lag(self, partitions: Mapping[TopicPartition, OwnedPartition]) -> int:
+        return sum(max(0, (self.end_of(tp) or 0) - partition.cached_position) for tp, partition in partitions.items())
 
-    # -- looking
+    # -- checks without I/O
 
-    def look(self, now: float) -> None:
-        """Compare with the last look. `now` is loop time."""
-        self.clock += min(now - self._looked, 2 * EVERY)
-        self._looked = now
+    def check(self, now: float) -> None:
+        """Compare the state with that of the last check, and record problems or fail the source. `now` is loop time."""
+        self.clock += min(now - self._checked_at, 2 * CHECK_INTERVAL)
+        self._checked_at = now
         self._problems = []
         self._details = []
         self._subscription.pump.crowded(None)
-        group = self._group
-        if group.failure is not None:
+        membership = self._membership
+        if membership.failure is not None:
             self._consumer.interrupt()  # repeated, because a new `getmany` may have started
             self._subscription.pump.fetch_failure()
-        if group.failure is not None or group.closed:
+        if membership.failure is not None or membership.closed:
             return
-        if not self._consumer.coordinated and not self._manual:
+        if not self._consumer.is_coordinating and not self._is_manual:
             self._fail("the client's group task has ended in silence")
-        elif not self._consumer.reading:
+        elif not self._consumer.is_fetching:
             self._fail("the client's reading task has ended in silence")
-        elif not group.gate:
-            self._look_at_joining()
+        elif not membership.is_assigned:
+            self._check_joining()
         else:
-            self._shut = None
-            self._look_at_quota()
-            self._look_at_membership()
-            self._seen = {tp: self._look_at(tp, part) for tp, part in group.parts.items()}
-            if group.parts:
-                self._free = 0
-                self._free_since = None
-                self._elsewhere = ""
-            elif not self._manual:
-                self._look_at_nothing()
+            self._unassigned_since = None
+            self._check_throttle()
+            self._check_membership()
+            self._progress = {
+                tp: self._check_partition(tp, partition) for tp, partition in membership.partitions.items()
+            }
+            if membership.partitions:
+                self._unowned_count = 0
+                self._unowned_since = None
+                self._owners_detail = ""
+            elif not self._is_manual:
+                self._check_no_partitions()
 
     def _report(self, state: SourceState, text: str, fails_health: bool = True) -> None:
         if fails_health:
@@ -245,236 +265,264 @@ class SourceMonitor:
         else:
             self._details.append(text)
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         """Let the runtime open the source again."""
-        self._group.fail(BrokerUnavailable(f"{self._subscription!r}: {why}"), "")
+        self._membership.fail(BrokerUnavailable(f"{self._subscription!r}: {reason}"), "")
 
-    def _look_at_quota(self) -> None:
-        """Report a throttle. Partitions that stand because of it are not stalled."""
-        if pause := self._consumer.throttled:
-            self._report("limited", quota_text(pause), pause > STALL)
-            for seen in self._seen.values():
-                seen.rest(self.clock)
+    def _check_throttle(self) -> None:
+        """Report a throttle. Partitions that stand still because of it are not stalled."""
+        if throttle_seconds := self._consumer.throttled:
+            self._report("limited", describe_throttle(throttle_seconds), throttle_seconds > STALL_AFTER)
+            for progress in self._progress.values():
+                progress.reset_stall(self.clock)
 
-    def _look_at_joining(self) -> None:
+    def _check_joining(self) -> None:
         """Check how long a rebalance takes. The group may wait up to `rebalance_timeout` for its slowest member."""
-        if self._shut is None:
-            self._shut = self.clock
-        self._fenced = None
-        self._beat_at = self.clock
-        for seen in self._seen.values():
-            seen.rest(self.clock)
-        took = self.clock - self._shut
+        if self._unassigned_since is None:
+            self._unassigned_since = self.clock
+        self._fenced_since = None
+        self._heartbeat_at = self.clock
+        for progress in self._progress.values():
+            progress.reset_stall(self.clock)
+        elapsed = self.clock - self._unassigned_since
         limit = self._settings.rebalance_timeout
-        if took <= limit:
+        if elapsed <= limit:
             self._details.append("the group moves its partitions")
-        elif took <= 2 * limit + self._settings.session_timeout:
-            self._report("blocked", f"joining the consumer group for {took:.0f} s")
+        elif elapsed <= 2 * limit + self._settings.session_timeout:
+            self._report("blocked", f"joining the consumer group for {elapsed:.0f} s")
         else:
-            self._fail(f"it did not come into its group for {took:.0f} s")
+            self._fail(f"it did not come into its group for {elapsed:.0f} s")
 
-    def _look_at_membership(self) -> None:
+    def _check_membership(self) -> None:
         """Check the membership. aiokafka sends heartbeats while it is a member, and joins again as soon as the group
         has removed it."""
-        if self._manual:
+        if self._is_manual:
             return
         consumer = self._consumer
         now = self.clock
-        patience = self._settings.session_timeout
-        if self._group.ours:
-            self._fenced = None
-        elif self._fenced is None:
-            self._fenced = now
-        elif now - self._fenced > patience:
+        session_timeout = self._settings.session_timeout
+        if self._membership.owns_partitions:
+            self._fenced_since = None
+        elif self._fenced_since is None:
+            self._fenced_since = now
+        elif now - self._fenced_since > session_timeout:
             self._fail("it is no member of its group any more, and does not join again")
             return
-        elif now - self._fenced > QUIET:
+        elif now - self._fenced_since > REPORT_AFTER:
             self._report("blocked", "no member of the group any more: others may have its partitions")
-        if consumer.heartbeats != self._beats or self._fenced is not None:
-            self._beats = consumer.heartbeats
-            self._beat_at = now
-        silent = now - self._beat_at
-        if silent > max(QUIET, 3 * self._settings.heartbeat):
-            what = "was answered" if consumer.beating else "was sent"
-            self._report("away", f"no heartbeat {what} for {silent:.0f} s")
-        if silent > patience and not consumer.beating:
-            self._fail(f"no heartbeat was sent for {silent:.0f} s")
+        if consumer.heartbeat_count != self._heartbeat_count or self._fenced_since is not None:
+            self._heartbeat_count = consumer.heartbeat_count
+            self._heartbeat_at = now
+        since_heartbeat = now - self._heartbeat_at
+        if since_heartbeat > max(REPORT_AFTER, 3 * self._settings.heartbeat):
+            verb = "was answered" if consumer.is_heartbeating else "was sent"
+            self._report("away", f"no heartbeat {verb} for {since_heartbeat:.0f} s")
+        if since_heartbeat > session_timeout and not consumer.is_heartbeating:
+            self._fail(f"no heartbeat was sent for {since_heartbeat:.0f} s")
 
-    def _look_at_nothing(self) -> None:
+    def _check_no_partitions(self) -> None:
         """Check why there are no partitions. If a group has more members than partitions, some members get none. But if
         a partition has no owner, aiokafka has missed the assignment (#1187)."""
-        if not self._free:
-            self._free_since = None
-            self._details.append(self._elsewhere or "no partitions")
-        elif self._free_since is None:
-            self._free_since = self.clock
-        elif (took := self.clock - self._free_since) > 2 * STALL:
-            self._fail(f"it was given no partition for {took:.0f} s, and nobody has {self._free} of them")
-        elif took > STALL:
-            self._report("stalled", f"no partitions, and nobody has {self._free} of them")
+        if not self._unowned_count:
+            self._unowned_since = None
+            self._details.append(self._owners_detail or "no partitions")
+        elif self._unowned_since is None:
+            self._unowned_since = self.clock
+        elif (elapsed := self.clock - self._unowned_since) > 2 * STALL_AFTER:
+            self._fail(f"it was given no partition for {elapsed:.0f} s, and nobody has {self._unowned_count} of them")
+        elif elapsed > STALL_AFTER:
+            self._report("stalled", f"no partitions, and nobody has {self._unowned_count} of them")
 
-    def _look_at(self, tp: TopicPartition, part: OwnedPartition) -> _Seen:
-        seen = self._seen.get(tp)
-        if seen is None or seen.part is not part:
-            seen = _Seen(part, self.clock)
-        answer, end = self._consumer.heard(tp)
-        if answer != seen.answer:
-            seen.answer = answer
-            seen.end = end
-            seen.learned = self.clock
-        position = self._consumer.read_to(tp)
-        position = part.mark.end if position is None else position
-        full = part.full(*self._opening.limits())
-        if position != seen.position or full or not self._fetching() or self._stands(part):
-            seen.position = position
-            seen.rest(self.clock)
-        if full:
-            self._look_at_full(tp, part, seen)
-            return seen
-        if seen.full is not None:
-            self._no_longer_full(tp, seen)
-        if self.clock - seen.moved > ASK and (hidden := self._consumer.hidden(tp)):
-            self._details.append(f"{hidden} records of {_named(tp)} wait for the end of a transaction that is open")
-        if seen.behind is not None:
-            self._look_at_standing(tp, seen)
-        elif part.blocking >= 0 and tp.topic != self._opening.retry_name and (age := time.time() - part.since) > STALL:
-            self._details.append(f"offset {part.blocking} of {_named(tp)} is open for {age:.0f} s")
-        return seen
+    def _check_partition(self, tp: TopicPartition, partition: OwnedPartition) -> _PartitionProgress:
+        """Check one partition for being full or stalled, and return its updated progress."""
+        progress = self._progress.get(tp)
+        if progress is None or progress.partition is not partition:
+            progress = _PartitionProgress(partition, self.clock)
+        response_time, end = self._consumer.last_fetch(tp)
+        if response_time != progress.last_response:
+            progress.last_response = response_time
+            progress.end = end
+            progress.end_learned_at = self.clock
+        position = self._consumer.next_offset(tp)
+        position = partition.watermark.end if position is None else position
+        is_full = partition.is_full(*self._joiner.partition_limits())
+        if position != progress.position or is_full or not self._is_fetching() or self._is_damaged(partition):
+            progress.position = position
+            progress.reset_stall(self.clock)
+        if is_full:
+            self._check_full(tp, partition, progress)
+            return progress
+        if progress.full_since is not None:
+            self._record_no_longer_full(tp, progress)
+        if self.clock - progress.moved_at > QUERY_INTERVAL and (hidden := self._consumer.count_behind_transaction(tp)):
+            self._details.append(
+                f"{hidden} records of {_format_partition(tp)} wait for the end of a transaction that is open"
+            )
+        if progress.lagging_since is not None:
+            self._check_stalled(tp, progress)
+        elif (
+            partition.blocking_offset >= 0
+            and tp.topic != self._joiner.retry_topic_name
+            and (age := time.time() - partition.blocking_since) > STALL_AFTER
+        ):
+            self._details.append(
+                f"offset {partition.blocking_offset} of {_format_partition(tp)} is open for {age:.0f} s"
+            )
+        return progress
 
-    def _look_at_standing(self, tp: TopicPartition, seen: _Seen) -> None:
-        assert seen.behind is not None
-        took = self.clock - seen.behind
-        if took < STALL:
+    def _check_stalled(self, tp: TopicPartition, progress: _PartitionProgress) -> None:
+        """Report a partition that has unread records and does not move, and fail the source if that lasts."""
+        assert progress.lagging_since is not None
+        elapsed = self.clock - progress.lagging_since
+        if elapsed < STALL_AFTER:
             return
-        where = (
-            f"nothing is read of {_named(tp)} for {took:.0f} s, from {seen.position} on, though it ends at {seen.end}"
+        text = (
+            f"nothing is read of {_format_partition(tp)} for {elapsed:.0f} s, from {progress.position} on, "
+            f"though it ends at {progress.end}"
         )
-        position, times = self._stood.get(tp, (-1, 1))
-        times = times if position == seen.position else 1
-        if took < 2 * STALL * times:
-            self._report("stalled", where)
+        position, factor = self._earlier_stalls.get(tp, (-1, 1))
+        factor = factor if position == progress.position else 1
+        if elapsed < 2 * STALL_AFTER * factor:
+            self._report("stalled", text)
             return
-        self._stood[tp] = seen.position, min(2 * times, PATIENCE)
-        self._fail(where)
+        self._earlier_stalls[tp] = progress.position, min(2 * factor, MAX_STALL_FACTOR)
+        self._fail(text)
 
     # -- blocked partitions
 
-    def _look_at_full(self, tp: TopicPartition, part: OwnedPartition, seen: _Seen) -> None:
-        low = part.mark.position
+    def _check_full(self, tp: TopicPartition, partition: OwnedPartition, progress: _PartitionProgress) -> None:
+        """Report a partition that is full behind an unsettled message, and schedule a warning."""
+        blocking_offset = partition.watermark.position
         now = self.clock
-        if seen.full is None or low != seen.low:
-            seen.low = low
-            seen.full = now
-        took = now - seen.full
-        if tp.topic == self._opening.retry_name:
-            self._details.append(f"{_named(tp)} is full of messages that wait")
+        if progress.full_since is None or blocking_offset != progress.blocking_offset:
+            progress.blocking_offset = blocking_offset
+            progress.full_since = now
+        elapsed = now - progress.full_since
+        if tp.topic == self._joiner.retry_topic_name:
+            self._details.append(f"{_format_partition(tp)} is full of messages that wait")
             return
-        said = f"{_named(tp)} is full behind offset {low} ({part.mark.open} open)"
-        self._report("blocked", said, took > STALL)
+        text = f"{_format_partition(tp)} is full behind offset {blocking_offset} ({partition.watermark.open} open)"
+        self._report("blocked", text, elapsed > STALL_AFTER)
         pump = self._subscription.pump
-        if took and (part.notes.pause_left(low) or not pump.at_work()):
-            pump.crowded(f"{said}, by open_limit or window_limit")
-        if took >= ASK and self._may_warn(seen):
-            seen.warned = low, now
-            self._unwarned[tp] = ""
+        if elapsed and (partition.attempts.delay_left(blocking_offset) or not pump.at_work()):
+            pump.crowded(f"{text}, by open_limit or window_limit")
+        if elapsed >= QUERY_INTERVAL and self._may_warn(progress):
+            progress.last_warning = blocking_offset, now
+            self._to_warn[tp] = ""
 
-    def _may_warn(self, seen: _Seen) -> bool:
+    def _may_warn(self, progress: _PartitionProgress) -> bool:
         """Return whether a warning is due. Each blocked offset is reported once, and again after a while."""
-        if seen.warned is None:
+        if progress.last_warning is None:
             return True
-        low, when = seen.warned
-        return self.clock - when >= (REMIND if low == seen.low else REMIND / 5)
+        warned_offset, warned_at = progress.last_warning
+        return self.clock - warned_at >= (
+            WARNING_INTERVAL if warned_offset == progress.blocking_offset else WARNING_INTERVAL / 5
+        )
 
-    def _no_longer_full(self, tp: TopicPartition, seen: _Seen) -> None:
-        seen.full = None
-        self._unwarned.pop(tp, None)
-        if seen.warned is not None:
-            log.info("%r: %s is read on", self._subscription, _named(tp))
+    def _record_no_longer_full(self, tp: TopicPartition, progress: _PartitionProgress) -> None:
+        progress.full_since = None
+        self._to_warn.pop(tp, None)
+        if progress.last_warning is not None:
+            log.info("%r: %s is read on", self._subscription, _format_partition(tp))
 
-    async def _warn(self, tp: TopicPartition) -> None:
-        part = self._group.parts.get(tp)
+    async def _warn_blocked(self, tp: TopicPartition) -> None:
+        partition = self._membership.partitions.get(tp)
         settings = self._settings
-        if part is None or not part.mark.open:
+        if partition is None or not partition.watermark.open:
             return
-        offset = part.mark.position
-        since = part.since or time.time()
+        offset = partition.watermark.position
+        since = partition.blocking_since or time.time()
         record = await record_at(self._cluster.nodes, tp, offset)
-        which = "unknown" if record is None or record.offset != offset else message_id_of(record)
+        message_id = "unknown" if record is None or record.offset != offset else message_id_of(record)
         log.warning(
             "%r: %s is not read on. Offset %d (message %s) has not been settled since %s (%.0f s); from it on %d "
             "messages are open (open_limit=%d) of %d that were read (window_limit=%d). What does its handler wait for? "
             "(timeout= ends one that hangs.)",
-            self._subscription, _named(tp), offset, which, datetime.fromtimestamp(since, UTC).isoformat(" ", "seconds"),
-            time.time() - since, part.mark.open, settings.open_limit, part.mark.end - offset, settings.window_limit,
-        )  # fmt: skip
+            self._subscription,
+            _format_partition(tp),
+            offset,
+            message_id,
+            datetime.fromtimestamp(since, UTC).isoformat(" ", "seconds"),
+            time.time() - since,
+            partition.watermark.open,
+            settings.open_limit,
+            partition.watermark.end - offset,
+            settings.window_limit,
+        )
 
-    # -- asking the server
+    # -- queries of the server
 
-    def _in_doubt(self) -> bool:
-        if self.clock - self._asked < ASK or self._group.closed:
+    def _needs_query(self) -> bool:
+        if self.clock - self._queried_at < QUERY_INTERVAL or self._membership.closed:
             return False
-        if self._shut is not None:  # a long rebalance: check that the group has a coordinator
-            return self.clock - self._shut >= QUIET
-        return bool(self._unanswered or self._unwarned or self._doubtful() or not self._group.parts)
+        if self._unassigned_since is not None:  # a long rebalance: check that the group has a coordinator
+            return self.clock - self._unassigned_since >= REPORT_AFTER
+        return bool(
+            self._query_failure or self._to_warn or self._doubtful_partitions() or not self._membership.partitions
+        )
 
-    def _doubtful(self) -> list[TopicPartition]:
-        """Return partitions without a recent answer, and those that stand although they have more records."""
+    def _doubtful_partitions(self) -> list[TopicPartition]:
+        """Return partitions without a recent response, and those that stand still although they have more records."""
         now = self.clock
         return [
             tp
-            for tp, seen in self._seen.items()
-            if now - seen.learned >= ASK or (now - seen.moved >= ASK and (seen.end or 0) > seen.position)
+            for tp, progress in self._progress.items()
+            if now - progress.end_learned_at >= QUERY_INTERVAL
+            or (now - progress.moved_at >= QUERY_INTERVAL and (progress.end or 0) > progress.position)
         ]
 
-    async def _ask(self) -> Pause:
-        self._asked = self.clock
+    async def _query_server(self) -> StepResult:
+        """Query the server once and record whether it answers. Then log the warnings that are due."""
+        self._queried_at = self.clock
         try:
-            async with asyncio.timeout(ANSWER):
-                if self._group.parts and self._shut is None:
-                    await self._ask_for_ends(self._doubtful() or list(self._group.parts))
+            async with asyncio.timeout(QUERY_TIMEOUT):
+                if self._membership.partitions and self._unassigned_since is None:
+                    await self._query_ends(self._doubtful_partitions() or list(self._membership.partitions))
                 else:
-                    await self._ask_for_the_others()
+                    await self._query_owners()
         except TimeoutError:
-            self._unanswered = f"the server does not answer: nothing for {ANSWER:g} s"
+            self._query_failure = f"the server does not answer: nothing for {QUERY_TIMEOUT:g} s"
         except BrokerClosed:
             return DONE
         except BrokerError as error:
-            self._unanswered = f"the server does not answer: {error}" if error.transient else str(error)
+            self._query_failure = f"the server does not answer: {error}" if error.transient else str(error)
         else:
-            self._unanswered = ""
-        for tp in list(self._unwarned):
-            del self._unwarned[tp]
-            await self._warn(tp)
+            self._query_failure = ""
+        for tp in list(self._to_warn):
+            del self._to_warn[tp]
+            await self._warn_blocked(tp)
         return DONE
 
-    async def _ask_for_ends(self, partitions: Collection[TopicPartition]) -> None:
-        asked = {tp: seen.position for tp in partitions if (seen := self._seen.get(tp)) is not None}
-        for tp, end in (await self._cluster.latest(asked)).items():
-            seen = self._seen.get(tp)
-            if seen is None:
+    async def _query_ends(self, partitions: Collection[TopicPartition]) -> None:
+        positions_before = {
+            tp: progress.position for tp in partitions if (progress := self._progress.get(tp)) is not None
+        }
+        for tp, end in (await self._cluster.latest_offsets(positions_before)).items():
+            progress = self._progress.get(tp)
+            if progress is None:
                 continue
-            seen.end = end
-            seen.learned = self.clock
-            if seen.position != asked[tp] or end <= seen.position:
-                seen.behind = None
-            elif seen.behind is None:
-                seen.behind = self.clock
+            progress.end = end
+            progress.end_learned_at = self.clock
+            if progress.position != positions_before[tp] or end <= progress.position:
+                progress.lagging_since = None
+            elif progress.lagging_since is None:
+                progress.lagging_since = self.clock
 
-    async def _ask_for_the_others(self) -> None:
-        group = await self._cluster.group(self._subscription.group)
+    async def _query_owners(self) -> None:
+        group = await self._cluster.describe_group(self._subscription.group)
         if group.state != "Stable":
             return
-        every = {
+        subscribed = {
             TopicPartition(name, number)
             for name in self._consumer.subscription()
             for number in await self._cluster.partitions(name)
         }
-        held = {tp for member in group.members for tp in member.partitions}
-        self._free = len(every - held)
-        self._elsewhere = (
-            f"no partitions: the group has {len(group.members)} members, who have all {len(every)} of them"
+        owned = {tp for member in group.members for tp in member.partitions}
+        self._unowned_count = len(subscribed - owned)
+        self._owners_detail = (
+            f"no partitions: the group has {len(group.members)} members, who have all {len(subscribed)} of them"
         )
 
 
-def _named(tp: TopicPartition) -> str:
+def _format_partition(tp: TopicPartition) -> str:
     return f"{tp.topic}-{tp.partition}"

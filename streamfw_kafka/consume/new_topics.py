@@ -24,50 +24,56 @@ from aiokafka import TopicPartition
 
 from streamfw_kafka.admin.cluster import Cluster
 
-_WORD: Final = re.compile(r"\bpattern=([0-9]{1,15}):([0-9]{1,9}):(\S+)")
-_LONGEST: Final = 200  # characters; of a longer pattern, only a hash is stored
+_PATTERN_WORD: Final = re.compile(r"\bpattern=([0-9]{1,15}):([0-9]{1,9}):(\S+)")
+_MAX_PATTERN_LENGTH: Final = 200  # characters; of a longer pattern, only a hash is stored
 
 
-def pattern_word(pattern: str, began: float, topics: int) -> str:
-    """Return the word to commit, after a space. `began`: in seconds since 1970."""
-    return f" pattern={int(began * 1000)}:{topics}:{_stored(pattern)}"
+def pattern_word(pattern: str, started_at: float, topic_count: int) -> str:
+    """Return the word to commit, after a space. `started_at`: in seconds since 1970."""
+    return f" pattern={int(started_at * 1000)}:{topic_count}:{_encode_pattern(pattern)}"
 
 
-def _stored(pattern: str) -> str:
+def _encode_pattern(pattern: str) -> str:
     quoted = quote(pattern)
-    return quoted if len(quoted) <= _LONGEST else sha256(quoted.encode()).hexdigest()
+    return quoted if len(quoted) <= _MAX_PATTERN_LENGTH else sha256(quoted.encode()).hexdigest()
 
 
 class EarlierReaders:
-    """The words in all `commits` of a group that now reads `pattern`."""
+    """The ``pattern=`` words in all `commits` of a group that now reads `pattern`. `GroupJoiner` consults them."""
 
     def __init__(self, pattern: str, commits: Mapping[TopicPartition, tuple[int, str]]) -> None:
         self._pattern = pattern
         self._topics = {tp.topic for tp in commits}
-        self._words = {word for _, text in commits.values() for word in _WORD.findall(text)}
+        self._words = {word for _, text in commits.values() for word in _PATTERN_WORD.findall(text)}
 
-    async def doubt(self, cluster: Cluster, filled: list[TopicPartition]) -> str | None:
-        """Return why a topic may be old, or None if it is new. `filled`: its partitions that have had records."""
+    async def reason_for_doubt(self, cluster: Cluster, partitions: list[TopicPartition]) -> str | None:
+        """Return why a topic may be old, or None if it is new. `partitions`: its partitions that have had records."""
         if not self._words:
             return "the group's commits name no earlier pattern, as after an upgrade, a seek or a change of the source"
         matching = [
-            (began, count, stored) for began, count, stored in self._words if self._has(stored, filled[0].topic)
+            (started_at, count, stored_pattern)
+            for started_at, count, stored_pattern in self._words
+            if self._matches(stored_pattern, partitions[0].topic)
         ]
         if not matching:
             return "the pattern has changed, and the earlier one is not known to match"
-        times = [int(began) for began, count, stored in matching if self._count(stored) >= int(count)]
+        times = [
+            int(started_at)
+            for started_at, count, stored_pattern in matching
+            if self._count_matching_topics(stored_pattern) >= int(count)
+        ]
         if not times:
             return "the group has no position in a topic that it knew, as after that was deleted or forgotten"
-        first_later = await cluster.at(filled, min(times) / 1000)
-        if any(offset != 0 for offset in first_later.values()):
+        first_later_offsets = await cluster.at(partitions, min(times) / 1000)
+        if any(offset != 0 for offset in first_later_offsets.values()):
             return "the first records are deleted, or dated before the group's last start"
         return None
 
-    def _count(self, stored: str) -> int:
-        return sum(self._has(stored, topic) for topic in self._topics)
+    def _count_matching_topics(self, stored_pattern: str) -> int:
+        return sum(self._matches(stored_pattern, topic) for topic in self._topics)
 
-    def _has(self, stored: str, topic: str) -> bool:
-        pattern = self._pattern if stored == _stored(self._pattern) else unquote(stored)
+    def _matches(self, stored_pattern: str, topic: str) -> bool:
+        pattern = self._pattern if stored_pattern == _encode_pattern(self._pattern) else unquote(stored_pattern)
         try:
             return re.fullmatch(pattern, topic) is not None
         except re.error:  # not written by us

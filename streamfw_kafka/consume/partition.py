@@ -1,4 +1,8 @@
-"""An owned partition for one epoch, from its assignment to its loss, and the deliveries that come from it."""
+"""An owned partition for one epoch, from its assignment to its loss or a seek, and the deliveries that come from it.
+
+An offset is *open* from its fetch until it is settled. The *position* is the lowest open offset, and is what a commit
+stores. The text beside a commit carries the rest of the state to the next owner; see `OwnedPartition.commit_text`.
+"""
 
 from __future__ import annotations
 
@@ -11,44 +15,80 @@ from streamfw.broker import Delivery
 from streamfw.brokerkit.watermark import Watermark
 from streamfw.contracts.logs import ONLY_FOR, is_for
 from streamfw.message import EXPIRES, NO_HEADERS, ORIGIN_OFFSET, ORIGIN_PARTITION, REPLY_TO, TOMBSTONE, Headers
-from streamfw_kafka.admin.group_status import SELECTIVE
+from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.protocol.attempts import AttemptNotes
-from streamfw_kafka.protocol.epochs import NO_EPOCH, Trail
-from streamfw_kafka.protocol.finished import MOST, TEXTS, finished_in, finished_word, offsets_within
+from streamfw_kafka.protocol.epochs import NO_EPOCH, LastBatch
+from streamfw_kafka.protocol.finished import (
+    MAX_MAPPED_OFFSETS,
+    TEXT_LENGTH_LIMITS,
+    finished_in,
+    finished_word,
+    offsets_within,
+)
 from streamfw_kafka.protocol.records import key_of, message_id_in, visible_headers
 
-Maker = Callable[["OwnedPartition", Iterable[Any]], "list[KafkaDelivery]"]
+DeliveryFactory = Callable[["OwnedPartition", Iterable[Any]], "list[KafkaDelivery]"]
 
 UNKNOWN = -1
 
 
 class OwnedPartition:
     """A partition that this member owns, for one epoch. Each delivery refers to it, so a late settlement sees at once
-    whether the epoch is over (`live`).
+    whether the epoch is over (`is_live`).
 
-    - `mark`: which offsets are open.
-    - `committed`: the offset that the group has committed, as far as we know (-1: none). `sent`: the highest offset
-      that we tried to commit, because a commit that timed out may have arrived.
+    - `start`: the offset at which this epoch started to read. `epoch`: its number within the membership.
+    - `watermark`: which offsets are open.
+    - `committed`: the offset that the group has committed, as far as we know (-1: none). `highest_sent`: the highest
+      offset that we tried to commit, because a commit that timed out may have arrived.
     - `gaps`: how many offsets had no message (transaction markers, compacted records).
-    - `low`: the position when it was last computed.
-    - `blocking`: the oldest open offset when it was last checked (-1: none), and `since` when (seconds since 1970).
-    - `asked`: how many commits of it are under way. `bound`: a transaction is committing it, so nothing else may.
-    - `shut`: it must not be read further, whatever its limits say.
-    - `told`, `told_at`, `told_done`: the facts of the last commit, its time, and `done_behind` at that time.
-    - `finished`: which offsets were finished before this epoch, as a digit per offset from `start` on (0: finished).
-    - `due`: in a retry topic, when the waiting messages may run (milliseconds since 1970), as a heap.
-    - `letters`: the deliveries that were just made include a requeued dead letter.
-    - `notes`: the attempts of its unfinished messages.
-    - `trail`: the leader epoch of its last fetched batch. `told_epoch`: that epoch at the last commit.
-    - `unsure`: the offset of a transaction that may have been committed (-1: none). A lower commit would undo it.
-    - `topic_id`: see `recreated`. `pattern_word`: see `new_topics`. Both may be empty.
-    - `first_time`: when the record at offset 0 was published, if this epoch has read it.
+    - `cached_position`: the position when it was last computed.
+    - `blocking_offset`: the oldest open offset when it was last checked (-1: none). `blocking_since`: since when it has
+      been that (seconds since 1970).
+    - `commits_in_flight`: how many commits of it are under way. `is_in_transaction`: a transaction is committing it, so
+      nothing else may.
+    - `is_paused`: it must not be read further, whatever its limits say.
+    - `committed_text`, `committed_at`, `committed_finished_count`: the text of the last commit, its monotonic time, and
+      `finished_count` at that time.
+    - `finished_earlier`: which offsets were finished before this epoch, as a digit per offset from `start` on (0:
+      finished).
+    - `due_times`: in a retry topic, when the waiting messages may run (milliseconds since 1970), as a heap.
+    - `has_requeued`: the deliveries that were just made include a requeued dead letter.
+    - `attempts`: the attempts of its unfinished messages.
+    - `last_batch`: the leader epoch of its last fetched batch. `committed_leader_epoch`: that epoch at the last commit.
+    - `offset_in_doubt`: the offset of a transaction that may have been committed (-1: none). A lower commit would undo
+      it.
+    - `topic_id`: shows whether the topic was recreated. `pattern_word`: see `new_topics`. Both may be empty.
+    - `first_record_time`: when the record at offset 0 was published, if this epoch has read it.
     """
 
     __slots__ = (
-        "asked", "blocking", "bound", "committed", "due", "epoch", "finished", "first_time", "gaps", "letters", "live",
-        "low", "mark", "notes", "pattern_word", "sent", "shut", "since", "start", "told", "told_at", "told_done",
-        "told_epoch", "topic_id", "tp", "trail", "unsure",
+        "attempts",
+        "blocking_offset",
+        "blocking_since",
+        "cached_position",
+        "commits_in_flight",
+        "committed",
+        "committed_at",
+        "committed_finished_count",
+        "committed_leader_epoch",
+        "committed_text",
+        "due_times",
+        "epoch",
+        "finished_earlier",
+        "first_record_time",
+        "gaps",
+        "has_requeued",
+        "highest_sent",
+        "is_in_transaction",
+        "is_live",
+        "is_paused",
+        "last_batch",
+        "offset_in_doubt",
+        "pattern_word",
+        "start",
+        "topic_id",
+        "tp",
+        "watermark",
     )  # fmt: skip
 
     def __init__(
@@ -57,161 +97,172 @@ class OwnedPartition:
         self.tp = tp
         self.start = start
         self.epoch = epoch
-        self.mark = Watermark(start)
+        self.watermark = Watermark(start)
         self.committed = committed
-        self.sent = committed
-        self.low = start
-        self.blocking = UNKNOWN
-        self.since = 0.0
-        self.told = ""
-        self.told_at = 0.0
-        self.told_done = 0
-        self.finished = finished_in(text, start)
-        self.notes = AttemptNotes(text, start, holder)
-        self.trail = Trail(text, start)
-        self.told_epoch = NO_EPOCH
-        self.unsure = UNKNOWN
+        self.highest_sent = committed
+        self.cached_position = start
+        self.blocking_offset = UNKNOWN
+        self.blocking_since = 0.0
+        self.committed_text = ""
+        self.committed_at = 0.0
+        self.committed_finished_count = 0
+        self.finished_earlier = finished_in(text, start)
+        self.attempts = AttemptNotes(text, start, holder)
+        self.last_batch = LastBatch(text, start)
+        self.committed_leader_epoch = NO_EPOCH
+        self.offset_in_doubt = UNKNOWN
         self.topic_id = text.partition(" topic=")[2].partition(" ")[0]
         self.pattern_word = ""
-        self.first_time: int | None = None
+        self.first_record_time: int | None = None
         self.gaps = 0
-        self.live = True
-        self.shut = False
-        self.bound = False
-        self.letters = False
-        self.asked = 0
-        self.due: list[int] = []
+        self.is_live = True
+        self.is_paused = False
+        self.is_in_transaction = False
+        self.has_requeued = False
+        self.commits_in_flight = 0
+        self.due_times: list[int] = []
 
-    def continue_from(self, old: OwnedPartition, lost: int) -> None:
-        """Keep what `old` knew about the offsets before `lost`. From there on, the partition has other records."""
-        if self.start < lost:
-            self.finished = old.finished_digits()[: lost - self.start]
-            self.notes.by_offset = {at: note for at, note in old.notes.by_offset.items() if at < lost}
-            self.notes.suspects = {at for at in old.notes.suspects if at < lost}
-            self.notes.changes += 1
-        self.unsure = min(old.unsure, lost)
+    def continue_from(self, previous: OwnedPartition, first_lost: int) -> None:
+        """Keep what `previous` knew about the offsets before `first_lost`.
 
-    def hold(self, records: Sequence[Any]) -> None:
+        From there on, the partition has other records.
+        """
+        if self.start < first_lost:
+            self.finished_earlier = previous.finished_digits()[: first_lost - self.start]
+            self.attempts.by_offset = {
+                offset: note for offset, note in previous.attempts.by_offset.items() if offset < first_lost
+            }
+            self.attempts.suspects = {offset for offset in previous.attempts.suspects if offset < first_lost}
+            self.attempts.changes += 1
+        self.offset_in_doubt = min(previous.offset_in_doubt, first_lost)
+
+    def mark_open(self, records: Sequence[Any]) -> None:
         """Mark the offsets of these records as open."""
-        mark = self.mark
+        watermark = self.watermark
         first = records[0].offset
         count = len(records)
-        gap = first - mark.end
+        gap = first - watermark.end
         if records[-1].offset - first == count - 1:
-            mark.hold(first, count)
+            watermark.hold(first, count)
         else:
             for record in records:
-                mark.hold(record.offset)
+                watermark.hold(record.offset)
             gap += records[-1].offset - first - count + 1
         self.gaps += gap
 
     def was_finished(self, offset: int) -> bool:
         """Return whether a message was finished before this epoch."""
         index = offset - self.start
-        return self.finished[index : index + 1] == "0"
+        return self.finished_earlier[index : index + 1] == "0"
 
     def without_finished(self, deliveries: Sequence[KafkaDelivery]) -> list[KafkaDelivery]:
         """Return the deliveries that were not finished before this epoch. The others count as settled."""
-        left: list[KafkaDelivery] = []
+        unfinished: list[KafkaDelivery] = []
         for delivery in deliveries:
             if self.was_finished(delivery.offset):
-                self.mark.resolve(delivery.offset)
+                self.watermark.resolve(delivery.offset)
             else:
-                left.append(delivery)
-        if self.mark.end - self.start >= len(self.finished):
-            self.finished = ""
-        return left
+                unfinished.append(delivery)
+        if self.watermark.end - self.start >= len(self.finished_earlier):
+            self.finished_earlier = ""
+        return unfinished
 
-    def meet_letter(self) -> bool:
-        """Note that a record has the header `ONLY_FOR`. Returns True."""
-        self.letters = True
+    def record_requeued(self) -> bool:
+        """Record that a record has the header `ONLY_FOR`. Returns True, so that it can be part of a condition."""
+        self.has_requeued = True
         return True
 
     def without_foreign(self, deliveries: Sequence[KafkaDelivery], group: str) -> list[KafkaDelivery]:
-        """Return the deliveries except the requeued letters of other groups, which count as settled."""
-        self.letters = False
-        foreign = {one.offset for one in deliveries if one.may_ask and not is_for(one, group)}
-        self.mark.resolve_all(sorted(foreign))
-        return [one for one in deliveries if one.offset not in foreign]
+        """Return the deliveries except the requeued dead letters of other groups, which count as settled."""
+        self.has_requeued = False
+        foreign = {delivery.offset for delivery in deliveries if delivery.may_ask and not is_for(delivery, group)}
+        self.watermark.resolve_all(sorted(foreign))
+        return [delivery for delivery in deliveries if delivery.offset not in foreign]
 
     def restore_attempts(self, deliveries: Sequence[KafkaDelivery]) -> None:
         """Continue the count of messages that a former owner has tried."""
         for delivery in deliveries:
-            if (note := self.notes.by_offset.get(delivery.offset)) is not None:
+            if (note := self.attempts.by_offset.get(delivery.offset)) is not None:
                 delivery.attempt = max(delivery.attempt, note.used + 1)
                 delivery.last_error = note.error or delivery.last_error
 
     @property
-    def done_behind(self) -> int:
+    def finished_count(self) -> int:
         """The number of finished offsets behind the position."""
-        mark = self.mark
-        count = mark.end - mark.position - mark.open
-        return count + self._not_read().count("0") if self.finished else count
+        watermark = self.watermark
+        count = watermark.end - watermark.position - watermark.open
+        return count + self._unread_digits().count("0") if self.finished_earlier else count
 
-    def _not_read(self) -> str:
-        """Return the part of `finished` that has not been read yet."""
-        return self.finished[self.mark.end - self.start :]
+    def _unread_digits(self) -> str:
+        """Return the part of `finished_earlier` that has not been read yet."""
+        return self.finished_earlier[self.watermark.end - self.start :]
 
     def finished_digits(self) -> str:
         """Return a digit per offset from the position on (0: finished)."""
-        digits = self.mark.pattern(MOST)
-        return digits + self._not_read() if len(digits) == self.mark.window else digits
+        digits = self.watermark.pattern(MAX_MAPPED_OFFSETS)
+        return digits + self._unread_digits() if len(digits) == self.watermark.window else digits
 
-    def position(self, read_to: int | None) -> int:
+    def offset_to_commit(self, read_to: int | None) -> int:
         """Return the offset that may be committed. If nothing is open, that is where reading continues, behind
         transaction markers, so that a group that has handled everything has a lag of 0."""
-        mark = self.mark
-        if read_to is not None and not mark.open and read_to > mark.end:
-            self.gaps += read_to - mark.end
-            mark.skip(read_to)
-        self.low = mark.position
-        return self.low
+        watermark = self.watermark
+        if read_to is not None and not watermark.open and read_to > watermark.end:
+            self.gaps += read_to - watermark.end
+            watermark.skip(read_to)
+        self.cached_position = watermark.position
+        return self.cached_position
 
-    def full(self, open_limit: int, window_limit: int) -> bool:
+    def is_full(self, open_limit: int, window_limit: int) -> bool:
         """Return whether the partition must not be read further for now."""
-        mark = self.mark
-        if mark.open >= open_limit or self.shut:
+        watermark = self.watermark
+        if watermark.open >= open_limit or self.is_paused:
             return True
-        if mark.end - self.low < window_limit:
+        if watermark.end - self.cached_position < window_limit:
             return False
-        self.low = mark.position
-        return mark.end - self.low >= window_limit
+        self.cached_position = watermark.position
+        return watermark.end - self.cached_position >= window_limit
 
-    def look(self, now: float) -> None:
-        """Note the oldest open offset, and since when it has been that."""
-        low = self.mark.position if self.mark.open else UNKNOWN
-        if low != self.blocking:
-            self.blocking = low
-            self.since = now
+    def update_blocking(self, now: float) -> None:
+        """Record the oldest open offset, and since when it has been that."""
+        oldest_open = self.watermark.position if self.watermark.open else UNKNOWN
+        if oldest_open != self.blocking_offset:
+            self.blocking_offset = oldest_open
+            self.blocking_since = now
 
-    def facts(self, done: int = 0, position: int = UNKNOWN, room: int = TEXTS[0]) -> str:
-        """Return the facts that are stored beside a committed offset; see `group_status.Facts`. `done` of the open
-        messages count as settled, by a transaction that commits `position`. The text has at most `room` characters."""
-        if not room:
+    def commit_text(self, settling: int = 0, position: int = UNKNOWN, max_length: int = TEXT_LENGTH_LIMITS[0]) -> str:
+        """Return the text that is stored beside a committed offset; `CommitFacts` in `admin/group_status.py` reads it.
+
+        A transaction that commits `position` passes the number of open messages that it settles as `settling`. The text
+        has at most `max_length` characters.
+        """
+        if not max_length:
             return ""
-        position = position if done else self.mark.position
-        known = f"open={self.mark.open - done} read={self.mark.end} {SELECTIVE}{self.pattern_word}"
+        position = position if settling else self.watermark.position
+        text = f"open={self.watermark.open - settling} read={self.watermark.end} {SELECTIVE_WORD}{self.pattern_word}"
         if self.topic_id:
-            known += f" topic={self.topic_id}"
-        if self.due:
-            known += f" due={-(-self.due[0] // 1000)}"
-        known += f"{self.trail.word(position)} {self.notes.words(position, room // 2)}"
-        if done:
-            return known
-        if self.blocking != UNKNOWN:
-            known += f" since={int(self.since)}"
-        if self.done_behind:
+            text += f" topic={self.topic_id}"
+        if self.due_times:
+            text += f" due={-(-self.due_times[0] // 1000)}"  # in seconds, rounded up
+        text += f"{self.last_batch.word(position)} {self.attempts.words(position, max_length // 2)}"
+        if settling:
+            return text
+        if self.blocking_offset != UNKNOWN:
+            text += f" since={int(self.blocking_since)}"
+        if self.finished_count:
             digits = self.finished_digits()
             word = finished_word(position, digits)
-            if len(known) + len(word) >= room:
-                word = finished_word(position, digits[: offsets_within(room - len(known))])
-            known += f" {word}"
-        return known
+            if len(text) + len(word) >= max_length:
+                word = finished_word(position, digits[: offsets_within(max_length - len(text))])
+            text += f" {word}"
+        return text
 
-    def is_still_ours(self, committed: int, left: int) -> bool:
-        """Return whether nobody else has committed since we lost this partition. `left`: the value of `committed` when
-        the group was asked, because a transaction may have committed more since."""
-        return self.live and left <= committed <= self.sent
+    def is_still_owned(self, committed: int, committed_before: int) -> bool:
+        """Return whether no other member has committed since we lost this partition.
+
+        `committed_before`: the value of `committed` when the group was queried, because a transaction may have
+        committed more since.
+        """
+        return self.is_live and committed_before <= committed <= self.highest_sent
 
     def __repr__(self) -> str:
         return f"Part({self.tp.topic}-{self.tp.partition}, epoch {self.epoch}, from {self.start})"
@@ -222,7 +273,8 @@ class KafkaDelivery(Delivery, gc=False):
     because together they would cost as much as everything else.
 
     - `raw_key`, `published`: the record's key and time (milliseconds since 1970).
-    - `identity`: the message id, once it is known.
+    - `cached_id`: the message id, once it is known. `owned_partition`: the partition's epoch in which the record was
+      read.
 
     The inherited fields are repeated to make them positional, which is cheaper than keywords.
     """
@@ -237,14 +289,15 @@ class KafkaDelivery(Delivery, gc=False):
     offset: int
     raw_key: bytes | None
     published: int
-    part: OwnedPartition
+    owned_partition: OwnedPartition
+    # The headers with its first partition and offset, if it came through the retry topic.
     place: Mapping[str, str] | None = None
-    identity: str | None = None
+    cached_id: str | None = None
 
     @property
     def partition(self) -> int:
         """The number of the record's partition."""
-        partition: int = self.part.tp.partition
+        partition: int = self.owned_partition.tp.partition
         return partition
 
     @property
@@ -252,7 +305,7 @@ class KafkaDelivery(Delivery, gc=False):
         """See `Message.headers`. Leaves out streamfw's own headers."""
         raw = self.raw_headers
         if type(raw) is not Headers:
-            self.identity = self.message_id
+            self.cached_id = self.message_id
             raw = visible_headers(raw)
             self.raw_headers = raw
         return raw
@@ -262,10 +315,12 @@ class KafkaDelivery(Delivery, gc=False):
         @property
         def message_id(self) -> str:
             """The publisher's message id, or one made from topic, partition and offset."""
-            if self.identity is None:
+            if self.cached_id is None:
                 raw = self.raw_headers
-                self.identity = message_id_in(() if type(raw) is Headers else raw, self.part.tp, self.offset)
-            return self.identity
+                self.cached_id = message_id_in(
+                    () if type(raw) is Headers else raw, self.owned_partition.tp, self.offset
+                )
+            return self.cached_id
 
         @property
         def key(self) -> str | None:
@@ -279,44 +334,46 @@ class KafkaDelivery(Delivery, gc=False):
             return (self.published or 0) / 1000
 
     def id_is_position(self) -> bool:
-        """See `Delivery.id_is_position`."""
+        """Return whether the message has no id of its own, so that its id is made of topic, partition and offset."""
         return self.message_id == "-".join((self.name, *self.origin_headers().values()))
 
     def origin_headers(self) -> Mapping[str, str]:
-        """See `Delivery.origin_headers`."""
+        """Return the headers that name the partition and offset at which the record was first published."""
         if self.place is not None:  # it came through the retry topic
             return self.place
         return {ORIGIN_PARTITION: str(self.partition), ORIGIN_OFFSET: str(self.offset)}
 
 
-def maker_of(order: str | None, bundled: bool) -> Maker:
-    """Return the function that makes deliveries from records, for this order, and bundled by partition or not.
+def delivery_factory(ordered_by: str | None, bundled: bool) -> DeliveryFactory:
+    """Return the function that makes deliveries from records, for this ordering, and bundled by partition or not.
 
-    It is a single comprehension, because this cost occurs for every message. The deliveries keep no
-    reference to the records: the garbage collector tracks records but not deliveries, and keeping a thousand of them
-    cost 0.25 us each.
+    It is a single comprehension, because this cost occurs for every message. The deliveries keep no reference to the
+    records: the garbage collector tracks records but not deliveries, and keeping a thousand of them cost 0.25 us each.
     """
-    by_key = order == "key"  # the raw key, which needs no decoding
+    by_key = ordered_by == "key"  # the raw key, which needs no decoding
 
-    def make(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
-        name = part.tp.topic
-        lane = part.tp if order == "partition" else None
-        bundle = part.tp if bundled else None
+    def make_deliveries(partition: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
+        name = partition.tp.topic
+        lane = partition.tp if ordered_by == "partition" else None
+        bundle = partition.tp if bundled else None
         return [
             KafkaDelivery(
                 name,
-                TOMBSTONE if (value := r.value) is None else value,
-                (pairs := r.headers) or NO_HEADERS,
-                r.key if by_key else lane,
+                TOMBSTONE if (value := record.value) is None else value,
+                (pairs := record.headers) or NO_HEADERS,
+                record.key if by_key else lane,
                 bundle,
-                ((ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names) if pairs else False,
-                EXPIRES in names if pairs else False,
-                r.offset,
-                r.key,
-                r.timestamp,
-                part,
+                # `may_ask`: it is a request, or a requeued dead letter.
+                ((ONLY_FOR in (names := dict(pairs)) and partition.record_requeued()) or REPLY_TO in names)
+                if pairs
+                else False,
+                EXPIRES in names if pairs else False,  # `may_expire`
+                record.offset,
+                record.key,
+                record.timestamp,
+                partition,
             )
-            for r in records
+            for record in records
         ]
 
-    return make
+    return make_deliveries

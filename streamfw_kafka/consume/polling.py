@@ -16,68 +16,73 @@ from typing import TypeAlias
 
 from aiokafka import TopicPartition
 
-from streamfw_kafka.protocol.group_consumer import NOTHING, GroupConsumer
+from streamfw_kafka.protocol.group_consumer import NO_PARTITION, GroupConsumer
 
 from .damaged import DamagedPartitions
 from .joining import GroupJoiner
 from .membership import Membership
 from .partition import KafkaDelivery
-from .retry_topic import LongPauseRewriter, Waiting
+from .retry_topic import LongDelayRewriter, WaitingRetries
 
-POLL = 0.2  # seconds; how long a stop, or a partition that is no longer full, has to wait at most
-LONG_POLL = 1.0  # seconds, while only new records matter
-MOST = 500  # records per getmany
-ALONE = 0.05  # seconds to wait for a damaged partition, because the others wait as well
+POLL_SECONDS = 0.2  # how long a stop, or a partition that is no longer full, has to wait at most
+LONG_POLL_SECONDS = 1.0  # while only new records matter
+MAX_RECORDS_PER_POLL = 500
+DAMAGED_POLL_SECONDS = 0.05  # time to wait for a damaged partition; short, because the others wait as well
 Records: TypeAlias = dict[TopicPartition, list[KafkaDelivery]]
 
 
-class Poller:
-    """Gives each partition that has room its turn."""
+class PartitionPoller:
+    """Polls the partitions that are not full, in rounds, so that a backlog in one does not starve the others."""
 
-    def __init__(self, opening: GroupJoiner, damaged: DamagedPartitions, waiting: Waiting) -> None:
-        self._opening = opening
+    def __init__(self, joiner: GroupJoiner, damaged: DamagedPartitions, waiting_retries: WaitingRetries) -> None:
+        self._joiner = joiner
         self._damaged = damaged
-        self._waiting = waiting
-        self._rewriter = LongPauseRewriter(waiting, opening)
+        self._waiting_retries = waiting_retries
+        self._rewriter = LongDelayRewriter(waiting_retries, joiner)
         self._served: set[TopicPartition] = set()  # in this round
 
-    async def poll(self, group: Membership, most: int, wait: bool) -> Records:
-        """Return at most `most` records. Does not suspend after the client has returned any."""
-        consumer = group.consumer
-        parts = group.parts
-        open_limit, window_limit = self._opening.limits()
-        if self._opening.retry_name is not None:
-            self._rewriter.look(group)
-        ready = [tp for tp, part in parts.items() if not part.full(open_limit, window_limit)]
+    async def poll(self, membership: Membership, max_records: int, wait: bool) -> Records:
+        """Return at most `max_records` records. Does not suspend after the client has returned any."""
+        consumer = membership.consumer
+        partitions = membership.partitions
+        open_limit, window_limit = self._joiner.partition_limits()
+        if self._joiner.retry_topic_name is not None:
+            self._rewriter.check(membership)
+        ready = [tp for tp, partition in partitions.items() if not partition.is_full(open_limit, window_limit)]
 
         records: Records = {}
         if self._damaged:
-            if alone := self._damaged.next(parts, time.monotonic()):
-                tp, few = alone
-                records = await consumer.getmany(tp, timeout_ms=int(ALONE * 1000), max_records=min(few, most))
-            ready = self._damaged.without(ready)
+            if damaged_due := self._damaged.next_due(partitions, time.monotonic()):
+                tp, damaged_limit = damaged_due
+                records = await consumer.getmany(
+                    tp, timeout_ms=int(DAMAGED_POLL_SECONDS * 1000), max_records=min(damaged_limit, max_records)
+                )
+            ready = self._damaged.undamaged(ready)
         if records:
             return records
 
         unserved = [tp for tp in ready if tp not in self._served]
         if 0 < len(unserved) < len(ready):
-            records = await consumer.getmany(*unserved, timeout_ms=0, max_records=most)
+            records = await consumer.getmany(*unserved, timeout_ms=0, max_records=max_records)
         if not records:
-            records = await self._begin_round(consumer, ready, most, wait, are_all=len(ready) == len(parts))
+            records = await self._start_round(
+                consumer, ready, max_records, wait, all_are_ready=len(ready) == len(partitions)
+            )
         self._served.update(records)
         return records
 
-    async def _begin_round(
-        self, consumer: GroupConsumer, ready: list[TopicPartition], most: int, wait: bool, are_all: bool
+    async def _start_round(
+        self, consumer: GroupConsumer, ready: list[TopicPartition], max_records: int, wait: bool, all_are_ready: bool
     ) -> Records:
+        """Poll all `ready` partitions. `all_are_ready`: every owned partition is among them."""
         self._served.clear()
-        if wait and are_all and not self._waiting:
+        if wait and all_are_ready and not self._waiting_retries:
             # Without arguments: all partitions, including those that are assigned during the call.
-            records: Records = await consumer.getmany(timeout_ms=int(LONG_POLL * 1000), max_records=most)
-            consumer.expect(records != {})
+            records: Records = await consumer.getmany(timeout_ms=int(LONG_POLL_SECONDS * 1000), max_records=max_records)
+            consumer.adjust_fetch_wait(records != {})
         else:
-            timeout_ms = int(POLL * 1000) if wait else 0
-            records = await consumer.getmany(*ready or (NOTHING,), timeout_ms=timeout_ms, max_records=most)
+            timeout_ms = int(POLL_SECONDS * 1000) if wait else 0
+            records = await consumer.getmany(*ready or (NO_PARTITION,), timeout_ms=timeout_ms, max_records=max_records)
         return records
 
 
@@ -86,45 +91,46 @@ class ReadAhead:
 
     def __init__(self) -> None:
         self.queue: deque[KafkaDelivery] = deque()
-        self._average = 0.0  # average size of a body, in bytes
+        self._average_bytes = 0.0  # average size of a body
 
     def estimated_bytes(self) -> float:
         """Return the probable size of all bodies."""
-        return len(self.queue) * self._average
+        return len(self.queue) * self._average_bytes
 
     def first_live(self) -> KafkaDelivery | None:
         """Return the next delivery whose partition is still ours."""
-        return next((delivery for delivery in self.queue if delivery.part.live), None)
+        return next((delivery for delivery in self.queue if delivery.owned_partition.is_live), None)
 
     def take(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
         """Remove and return the next deliveries. Those of lost partitions are dropped."""
-        found: list[KafkaDelivery] = []
-        while self.queue and len(found) < limit:
+        deliveries: list[KafkaDelivery] = []
+        while self.queue and len(deliveries) < limit:
             max_bytes -= len(self.queue[0].body)
-            if max_bytes < 0 and found:
+            if max_bytes < 0 and deliveries:
                 break
             delivery = self.queue.popleft()
-            if delivery.part.live:
-                found.append(delivery)
-        return found
+            if delivery.owned_partition.is_live:
+                deliveries.append(delivery)
+        return deliveries
 
-    def fit(self, found: list[KafkaDelivery], max_bytes: int) -> list[KafkaDelivery]:
+    def fit_into_budget(self, deliveries: list[KafkaDelivery], max_bytes: int) -> list[KafkaDelivery]:
         """Return the deliveries that fit into the byte budget, and keep the others for the next fetch. Usually only
         some bodies are measured, to see whether the budget could matter."""
-        if not found:
-            return found
-        roomy = max_bytes > 4 * self._average * MOST > 0
-        sizes = [len(delivery.body) for delivery in ((*found[::8], found[-1]) if roomy else found)]
-        self._average = max(self._average * 0.9, sum(sizes) / len(sizes), 1.0)
-        if roomy:
-            if max_bytes > 4 * self._average * MOST:
-                return found
-            sizes = [len(delivery.body) for delivery in found]
+        if not deliveries:
+            return deliveries
+        # If the budget holds four full polls of average bodies, only every eighth body is measured.
+        seems_ample = max_bytes > 4 * self._average_bytes * MAX_RECORDS_PER_POLL > 0
+        sizes = [len(delivery.body) for delivery in ((*deliveries[::8], deliveries[-1]) if seems_ample else deliveries)]
+        self._average_bytes = max(self._average_bytes * 0.9, sum(sizes) / len(sizes), 1.0)
+        if seems_ample:
+            if max_bytes > 4 * self._average_bytes * MAX_RECORDS_PER_POLL:
+                return deliveries
+            sizes = [len(delivery.body) for delivery in deliveries]
         if sum(sizes) <= max_bytes:
-            return found
+            return deliveries
         fitting = 0
         while fitting < len(sizes) and (max_bytes := max_bytes - sizes[fitting]) >= 0:
             fitting += 1
         fitting = max(fitting, 1)
-        self.queue.extend(found[fitting:])
-        return found[:fitting]
+        self.queue.extend(deliveries[fitting:])
+        return deliveries[:fitting]

@@ -1,15 +1,16 @@
-"""Finds the message that kills its process, and ends it without harm to the others.
+"""Finds the message that kills its process, and dead-letters it without harm to the others.
 
-Theory of operation
-    A commit before each handler would cost far more than most handlers. So normally a source only commits that it holds
-    a partition (see `protocol.attempts`), and the first crash counts for no message.
+A commit before each handler would cost far more than most handlers. So normally a source only commits that it owns a
+partition (see `protocol.attempts`), and the first crash counts for no message. After a crash:
 
-    1. The next owner is *careful*. It delivers only messages that can begin at once, and commits their offsets first.
-       This lasts until the partition's old messages are finished, or for `STEPS` commits. A deadly message further on
-       causes another uncounted crash, nearer to the committed offset each time.
-    2. A crash now counts for the named messages, and the rules of `streamfw.brokerkit.suspects` apply to them.
+- The next owner is *careful*. It delivers only messages that can start at once, and first *announces* them: it names
+  their offsets in a commit. This lasts until the partition's old messages are finished, or for `MAX_CAREFUL_COMMITS`
+  commits. A poison message further on causes another uncounted crash, nearer to the committed offset each time.
+- A crash now counts for the announced messages. They become suspects, and the rules of `streamfw.brokerkit.suspects`
+  apply to them.
 
-    No commit names a message that cannot run, because its pause is not over or another subscriber is alone.
+No commit announces a message that cannot run, because its retry delay is not over or another subscriber runs a suspect
+solo.
 """
 
 from __future__ import annotations
@@ -22,35 +23,35 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.suspects import LOOK, Isolator, bury, is_condemned, is_suspect, together
-from streamfw_kafka.protocol.attempts import State
+from streamfw.brokerkit.suspects import POLL_SECONDS, Isolator, bury, is_condemned, is_suspect, together
+from streamfw_kafka.protocol.attempts import AttemptState
 
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
 
 log = logging.getLogger("streamfw.kafka")
 
-MOST_AHEAD: Final = 2000  # messages that are read ahead, or named by one commit
-STEPS: Final = 2000  # commits of a careful source,
-STEPS_EACH: Final = 200  # or so many per partition, if that is more
-COMMIT: Final = 30.0  # seconds that messages wait for the commit that names them
+MAX_READ_AHEAD: Final = 2000  # messages that are read ahead, or named by one commit
+MAX_CAREFUL_COMMITS: Final = 2000  # commits after which a source stops being careful
+CAREFUL_COMMITS_PER_PARTITION: Final = 200  # raises that limit for a source with many partitions
+ANNOUNCE_TIMEOUT_SECONDS: Final = 30.0  # how long messages wait for the commit that announces them
 
 
-class Recovery:
-    """Decides which messages of one membership may be delivered. `stopped` returns whether its source has stopped.
+class CrashRecovery:
+    """Decides which messages of one membership may be delivered. `is_stopped` returns whether its source has stopped.
 
-    `starved`: workers are idle, and none of the queued messages can begin.
+    `is_starved`: workers are idle, and none of the queued messages can start.
     """
 
-    def __init__(self, subscription: Subscription, group: Membership, stopped: Callable[[], bool]) -> None:
+    def __init__(self, subscription: Subscription, membership: Membership, is_stopped: Callable[[], bool]) -> None:
         self._subscription = subscription
-        self._group = group
-        self._stopped = stopped
+        self._membership = membership
+        self._is_stopped = is_stopped
         self._pump = subscription.pump
-        self.capacity = min(subscription.workers * (subscription.batch or 1), MOST_AHEAD)
-        self.starved = False
-        self._out: list[KafkaDelivery] = []  # delivered with care, and not settled
-        self._steps = 0
+        self.capacity = min(subscription.workers * (subscription.batch or 1), MAX_READ_AHEAD)
+        self.is_starved = False
+        self._in_flight: list[KafkaDelivery] = []  # delivered in careful mode, and not settled
+        self._careful_commits = 0  # rounds in careful mode so far
         self._isolator = Isolator(subscription, self, log)
 
     async def close(self) -> None:
@@ -61,207 +62,258 @@ class Recovery:
 
     def must_wait(self) -> bool:
         """Return whether nothing may be delivered now."""
-        if self._isolator.active or self._excluded():
+        if self._isolator.active or self._is_other_solo():
             return True
-        group = self._group
+        membership = self._membership
         # A list, because a generator would cost a call per partition.
-        return group.committer.tells and not all([part.notes.armed for part in group.parts.values()])  # noqa: C419
+        return membership.committer.stores_facts and not all(
+            [partition.attempts.is_armed for partition in membership.partitions.values()]  # noqa: C419
+        )
 
-    def _excluded(self) -> bool:
+    def _is_other_solo(self) -> bool:
+        """Return whether another subscriber runs a suspect solo, so that none of our handlers may start."""
         return self._pump.solo.holds(self._pump)
 
-    def note_standing_aside(self) -> None:
-        """Stop naming the messages that cannot begin, because another subscriber is alone."""
-        if not self._excluded():
+    def withdraw_announcements(self) -> None:
+        """Stop announcing the messages that cannot start, because another subscriber runs a suspect solo."""
+        if not self._is_other_solo():
             return
-        running = {(one.part, one.offset) for one in self._pump.at_work() if isinstance(one, KafkaDelivery)}
-        for part in self._group.parts.values():
-            for offset, note in list(part.notes.by_offset.items()):
-                if note.state is not State.WAITING and (part, offset) not in running:
-                    part.notes.note(offset, note.used + 1, State.WAITING)
+        running = {
+            (delivery.owned_partition, delivery.offset)
+            for delivery in self._pump.at_work()
+            if isinstance(delivery, KafkaDelivery)
+        }
+        for partition in self._membership.partitions.values():
+            for offset, note in list(partition.attempts.by_offset.items()):
+                if note.state is not AttemptState.WAITING and (partition, offset) not in running:
+                    partition.attempts.record_attempt(offset, note.used + 1, AttemptState.WAITING)
 
     def is_careful(self) -> bool:
-        """Return whether messages have to go through `take`."""
-        parts = self._group.parts
-        careful = [part for part in parts.values() if part.notes.careful or part.notes.suspects]
-        if not careful or not self._group.committer.tells:
-            self._steps = 0
-            self._out = []
+        """Return whether messages have to go through `take`.
+
+        Also ends the careful mode of partitions that are through.
+        """
+        partitions = self._membership.partitions
+        careful = [
+            partition
+            for partition in partitions.values()
+            if partition.attempts.is_careful or partition.attempts.suspects
+        ]
+        if not careful or not self._membership.committer.stores_facts:
+            self._careful_commits = 0
+            self._in_flight = []
             return False
-        for part in careful:
-            notes = part.notes
-            position = part.mark.position
-            if notes.until is None:
-                notes.until = self._group.consumer.heard(part.tp)[1]
-            passed = notes.until is not None and position >= notes.until
-            if notes.careful and (passed or self._steps >= max(STEPS, STEPS_EACH * len(parts))):
-                notes.careful = False
+        for partition in careful:
+            notes = partition.attempts
+            position = partition.watermark.position
+            if notes.careful_until is None:
+                notes.careful_until = self._membership.consumer.last_fetch(partition.tp)[1]
+            is_past_old_messages = notes.careful_until is not None and position >= notes.careful_until
+            if notes.is_careful and (
+                is_past_old_messages
+                or self._careful_commits >= max(MAX_CAREFUL_COMMITS, CAREFUL_COMMITS_PER_PARTITION * len(partitions))
+            ):
+                notes.is_careful = False
                 notes.changes += 1
             notes.forget([offset for offset in notes.suspects if offset < position])  # deleted from the log
         return True
 
-    async def pause(self) -> bool:
+    async def wait_for_progress(self) -> bool:
         """Wait a moment for a settlement or a commit. Return whether one came."""
-        self._group.committer.progress.clear()
+        self._membership.committer.progress.clear()
         try:
-            async with asyncio.timeout(LOOK):
-                return await self._group.committer.progress.wait()
+            async with asyncio.timeout(POLL_SECONDS):
+                return await self._membership.committer.progress.wait()
         except TimeoutError:
             return False
 
-    def _interrupted(self) -> bool:
-        return self._stopped() or not self._group.gate or self._group.failure is not None
+    def _is_interrupted(self) -> bool:
+        return self._is_stopped() or not self._membership.is_assigned or self._membership.failure is not None
 
     # -- careful deliveries
 
     async def take(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
-        """Remove and return the next deliveries, after a commit has named them. Returns none after a short wait."""
-        self._out = [one for one in self._out if _is_open(one)]
-        self.starved = False
-        if paused := self._paused(queue, limit):
-            _remove(queue, paused)
-            self._out += paused
-            return paused
-        waiting = sum(one.part.notes.by_offset[one.offset].due > 0 for one in self._out)
-        chosen = self._choose(queue, min(limit, self.capacity - len(self._out) + waiting))
+        """Remove and return the next deliveries, after a commit has announced them. Returns none after a short wait."""
+        self._in_flight = [delivery for delivery in self._in_flight if _is_open(delivery)]
+        self.is_starved = False
+        if delayed := self._delayed_deliveries(queue, limit):
+            _remove_from_queue(queue, delayed)
+            self._in_flight += delayed
+            return delayed
+        delayed_count = sum(
+            delivery.owned_partition.attempts.by_offset[delivery.offset].due > 0 for delivery in self._in_flight
+        )
+        chosen = self._choose_startable(queue, min(limit, self.capacity - len(self._in_flight) + delayed_count))
         if not chosen:
-            if await self.pause():
+            if await self.wait_for_progress():
                 return []
             # Messages that wait for a limit leave their workers idle.
             idle = self.capacity - len(self._pump.at_work())
-            if not (chosen := self._choose(queue, min(limit, idle))):
-                self.starved = idle > 0
-                self._steps += self.starved
+            if not (chosen := self._choose_startable(queue, min(limit, idle))):
+                self.is_starved = idle > 0
+                self._careful_commits += self.is_starved
                 return []
         first = chosen[0]
-        if is_condemned(_recovered(first), first.attempt, self._subscription.attempts):
-            _remove(queue, [first])
-            await self._bury(first)
+        if is_condemned(_crash_count(first), first.attempt, self._subscription.attempts):
+            _remove_from_queue(queue, [first])
+            await self._dead_letter(first)
             return []
-        if is_suspect(_recovered(first)):
-            begins = await self._set_apart(chosen)
-        elif workers := self._pump.reserve_workers(self._group.committer.progress.set):
+        if is_suspect(_crash_count(first)):
+            may_start = await self._isolate(chosen)
+        elif workers := self._pump.reserve_workers(self._membership.committer.progress.set):
             del chosen[workers * (self._subscription.batch or 1) :]
-            begins = await self._announce(chosen, State.RUNNING)
+            may_start = await self._announce(chosen, AttemptState.RUNNING)
         else:
-            await self.pause()
+            await self.wait_for_progress()
             return []
-        if not begins:
+        if not may_start:
             return []
-        _remove(queue, chosen)
-        self._steps += 1
-        self._out += chosen
+        _remove_from_queue(queue, chosen)
+        self._careful_commits += 1
+        self._in_flight += chosen
         return chosen
 
-    def _paused(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
-        """Return deliveries whose pause is not over, and that follow no other queued one of their lane."""
-        found: list[KafkaDelivery] = []
-        if not any(part.notes.by_offset for part in self._group.parts.values()):
-            return found
-        lanes: set[Hashable] = set()
-        for one in queue:
-            if len(found) >= limit:
+    def _delayed_deliveries(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
+        """Return deliveries whose retry delay is not over, and that follow no other queued one of their lane."""
+        delayed: list[KafkaDelivery] = []
+        if not any(partition.attempts.by_offset for partition in self._membership.partitions.values()):
+            return delayed
+        blocked_lanes: set[Hashable] = set()
+        for delivery in queue:
+            if len(delayed) >= limit:
                 break
-            if one.lane in lanes or not one.part.live:
+            if delivery.lane in blocked_lanes or not delivery.owned_partition.is_live:
                 continue
-            if one.offset in one.part.notes.by_offset and one.part.notes.pause_left(one.offset):
-                found.append(one)
-            elif one.lane is not None:
-                lanes.add(one.lane)
-        return found
+            if (
+                delivery.offset in delivery.owned_partition.attempts.by_offset
+                and delivery.owned_partition.attempts.delay_left(delivery.offset)
+            ):
+                delayed.append(delivery)
+            elif delivery.lane is not None:
+                blocked_lanes.add(delivery.lane)
+        return delayed
 
-    def _choose(self, queue: deque[KafkaDelivery], room: int) -> list[KafkaDelivery]:
-        """Return the first deliveries that can begin together: of free lanes, and equally suspicious."""
-        while queue and not queue[0].part.live:
+    def _choose_startable(self, queue: deque[KafkaDelivery], max_count: int) -> list[KafkaDelivery]:
+        """Return the first deliveries that can start together: of free lanes, and equally suspicious."""
+        while queue and not queue[0].owned_partition.is_live:
             queue.popleft()
         size = self._subscription.batch or 1
-        passed = not self._subscription.retries_hold_key
-        lanes = Counter({one.lane: size for one in self._out if not (passed and one.part.notes.pause_left(one.offset))})
+        retries_free_key = not self._subscription.retries_hold_key
+        # A lane is full at `size` messages, and one with a message in flight counts as full.
+        lanes = Counter(
+            {
+                delivery.lane: size
+                for delivery in self._in_flight
+                if not (retries_free_key and delivery.owned_partition.attempts.delay_left(delivery.offset))
+            }
+        )
         chosen: list[KafkaDelivery] = []
         for delivery in queue:
-            if len(chosen) >= room:
+            if len(chosen) >= max_count:
                 break
-            if not delivery.part.live or (delivery.lane is not None and lanes[delivery.lane] >= size):
+            if not delivery.owned_partition.is_live or (delivery.lane is not None and lanes[delivery.lane] >= size):
                 continue
-            recovered = _recovered(delivery)
-            if chosen and (recovered != _recovered(chosen[0]) or delivery.part.notes.pause_left(delivery.offset)):
+            crash_count = _crash_count(delivery)
+            if chosen and (
+                crash_count != _crash_count(chosen[0]) or delivery.owned_partition.attempts.delay_left(delivery.offset)
+            ):
                 break
-            room = min(room, together(recovered, self.capacity))
+            max_count = min(max_count, together(crash_count, self.capacity))
             lanes[delivery.lane] += 1
             chosen.append(delivery)
         return chosen
 
-    async def _announce(self, chosen: Sequence[KafkaDelivery], state: State) -> bool:
-        """Commit that these messages begin. Return False if they must not begin after all."""
-        _note(chosen, state)
-        if await self._stored({one.part for one in chosen}) and not self._excluded():
+    async def _announce(self, chosen: Sequence[KafkaDelivery], state: AttemptState) -> bool:
+        """Commit that these messages start. Return False if they must not start after all."""
+        _record_attempts(chosen, state)
+        if (
+            await self._wait_until_committed({delivery.owned_partition for delivery in chosen})
+            and not self._is_other_solo()
+        ):
             return True
-        _note(chosen, State.WAITING)
+        _record_attempts(chosen, AttemptState.WAITING)
         return False
 
-    async def _stored(self, parts: set[OwnedPartition]) -> bool:
-        wanted = {part: part.notes.changes for part in parts}
-        self._group.committer.hurry()
-        end = time.monotonic() + COMMIT  # an outage must not stop the subscribers of other brokers for long
-        while not self._interrupted() and all(part.live for part in parts) and time.monotonic() < end:
-            if not self._group.committer.tells or all(part.notes.stored >= changes for part, changes in wanted.items()):
+    async def _wait_until_committed(self, partitions: set[OwnedPartition]) -> bool:
+        """Wait until a commit has the current attempts of these partitions.
+
+        Return False if interrupted or timed out.
+        """
+        required_changes = {partition: partition.attempts.changes for partition in partitions}
+        self._membership.committer.commit_soon()
+        # An outage must not stop the subscribers of other brokers for long.
+        deadline = time.monotonic() + ANNOUNCE_TIMEOUT_SECONDS
+        while (
+            not self._is_interrupted()
+            and all(partition.is_live for partition in partitions)
+            and time.monotonic() < deadline
+        ):
+            if not self._membership.committer.stores_facts or all(
+                partition.attempts.committed_changes >= changes for partition, changes in required_changes.items()
+            ):
                 return True
-            if not await self.pause():
-                self._group.committer.hurry()
+            if not await self.wait_for_progress():
+                self._membership.committer.commit_soon()
         return False
 
     # -- suspects
 
-    async def _set_apart(self, suspects: list[KafkaDelivery]) -> bool:
-        """Stop all other handlers, and announce the suspects. Return False if they must not begin now."""
-        if self._group.committer.trouble is not None:
-            await self.pause()
+    async def _isolate(self, suspects: list[KafkaDelivery]) -> bool:
+        """Stop all other handlers, and announce the suspects. Return False if they must not start now."""
+        if self._membership.committer.trouble is not None:
+            await self.wait_for_progress()
             return False
-        return await self._isolator.begin(suspects, _recovered(suspects[0]), self._interrupted)
+        return await self._isolator.begin(suspects, _crash_count(suspects[0]), self._is_interrupted)
 
     async def rests(self, seconds: float, but: Sequence[KafkaDelivery] = ()) -> bool:
-        """See `Evidence.rests`."""
+        """Wait for at most `seconds` until no handler runs, and return whether none does. Part of `Evidence`."""
         return await self._pump.quiesce(seconds)
 
     async def note_begin(self, suspects: Sequence[KafkaDelivery], alone: bool) -> bool:
-        """See `Evidence.note_begin`."""
-        return await self._announce(suspects, State.ALONE if alone else State.RUNNING)
+        """Commit that the suspects start, and return whether they may. Part of `Evidence`."""
+        return await self._announce(suspects, AttemptState.ALONE if alone else AttemptState.RUNNING)
 
     async def note_end(self, suspects: Sequence[KafkaDelivery], survived: bool) -> None:
-        """See `Evidence.note_end`."""
-        for one in suspects:
+        """Commit that the suspects have ended, so that a later crash does not count for them. Part of `Evidence`."""
+        for delivery in suspects:
             if survived:
-                one.part.notes.survived(one.offset)
-            one.part.notes.changes += 1
-        await self._stored({one.part for one in suspects})  # the next crash is not theirs
-        self._group.committer.progress.set()
+                delivery.owned_partition.attempts.record_survival(delivery.offset)
+            delivery.owned_partition.attempts.changes += 1
+        # The next crash is not theirs.
+        await self._wait_until_committed({delivery.owned_partition for delivery in suspects})
+        self._membership.committer.progress.set()
 
-    async def _bury(self, delivery: KafkaDelivery) -> None:
+    async def _dead_letter(self, delivery: KafkaDelivery) -> None:
         """Make the dead letter, and commit that before another crash could repeat it."""
-        await bury(self._subscription, delivery, lambda: _is_open(delivery) and not self._interrupted(), self.pause)
-        delivery.part.notes.changes += 1
-        await self._stored({delivery.part})
+        await bury(
+            self._subscription,
+            delivery,
+            lambda: _is_open(delivery) and not self._is_interrupted(),
+            self.wait_for_progress,
+        )
+        delivery.owned_partition.attempts.changes += 1
+        await self._wait_until_committed({delivery.owned_partition})
 
 
-def _recovered(delivery: KafkaDelivery) -> int:
-    return delivery.part.notes.recovered(delivery.offset)
+def _crash_count(delivery: KafkaDelivery) -> int:
+    return delivery.owned_partition.attempts.recovered(delivery.offset)
 
 
 def _is_open(delivery: KafkaDelivery) -> bool:
     """Return whether a delivery that has a note is still unsettled."""
-    return delivery.part.live and delivery.offset in delivery.part.notes.by_offset
+    return delivery.owned_partition.is_live and delivery.offset in delivery.owned_partition.attempts.by_offset
 
 
-def _note(deliveries: Sequence[KafkaDelivery], state: State) -> None:
-    for one in deliveries:
-        one.part.notes.note(one.offset, one.attempt, state)
+def _record_attempts(deliveries: Sequence[KafkaDelivery], state: AttemptState) -> None:
+    for delivery in deliveries:
+        delivery.owned_partition.attempts.record_attempt(delivery.offset, delivery.attempt, state)
 
 
-def _remove(queue: deque[KafkaDelivery], chosen: list[KafkaDelivery]) -> None:
+def _remove_from_queue(queue: deque[KafkaDelivery], chosen: list[KafkaDelivery]) -> None:
     """Remove deliveries that are given in the order of the queue."""
     skipped = []
-    for one in chosen:
-        one.part.notes.suspects.discard(one.offset)
-        while queue and (first := queue.popleft()) is not one:
-            skipped.append(first)
+    for delivery in chosen:
+        delivery.owned_partition.attempts.suspects.discard(delivery.offset)
+        while queue and (head := queue.popleft()) is not delivery:
+            skipped.append(head)
     queue.extendleft(reversed(skipped))

@@ -1,6 +1,6 @@
 """Notices a topic that was created again and has already grown to the group's position.
 
-aiokafka fetches by a topic's name, so only a question for its id tells. Commits keep the id for the next owner.
+aiokafka fetches by a topic's name, so only a query of its id shows this. Commits keep the id for the next owner.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import asyncio
 import logging
 
 from streamfw_kafka.admin.cluster import Cluster
-from streamfw_kafka.admin.topic_id import full_id, is_recreated
+from streamfw_kafka.admin.topic_id import fetch_full_id, is_recreated
 from streamfw_kafka.protocol.log_reader import record_at
 from streamfw_kafka.protocol.nodes import by_topic
 
@@ -18,33 +18,37 @@ from .partition import OwnedPartition
 
 log = logging.getLogger("streamfw.kafka")
 
-_PACE = 0.1  # seconds between two questions, because a pattern may have thousands of topics
+_QUERY_GAP_SECONDS = 0.1  # time between two queries, because a pattern may have thousands of topics
 
 
 async def restart_recreated(membership: Membership, cluster: Cluster, from_beginning: bool) -> float:
-    """Look at each topic once. Return the seconds until the next round."""
-    for topic, parts in by_topic(membership.parts.items()):
-        current = await full_id(cluster, topic)
-        for part in parts:
-            may_have_skipped = from_beginning and is_recreated(part.topic_id, current)
-            if not may_have_skipped or await _has_skipped_nothing(cluster, part):
-                part.topic_id = current or part.topic_id
+    """Check each topic's id once, and restart the partitions of recreated topics. Return the seconds until the next
+    round.
+
+    Without `from_beginning`, only the new id is recorded.
+    """
+    for topic, partitions in by_topic(membership.partitions.items()):
+        current_id = await fetch_full_id(cluster, topic)
+        for partition in partitions:
+            may_have_skipped = from_beginning and is_recreated(partition.topic_id, current_id)
+            if not may_have_skipped or await _has_skipped_nothing(cluster, partition):
+                partition.topic_id = current_id or partition.topic_id
                 continue
-            while part.bound or part.asked:  # noqa: ASYNC110 - a late commit would undo ours
+            while partition.is_in_transaction or partition.commits_in_flight:  # noqa: ASYNC110 - a late commit would undo ours
                 await asyncio.sleep(0.01)
-            if part.live and membership.gate:
-                log.error("%s-%d was created again; reading it from its beginning", *part.tp)
-                membership.restart(part.tp, 0)
-                membership.parts[part.tp].topic_id = current
-        await asyncio.sleep(_PACE)
+            if partition.is_live and membership.is_assigned:
+                log.error("%s-%d was created again; reading it from its beginning", *partition.tp)
+                membership.restart(partition.tp, 0)
+                membership.partitions[partition.tp].topic_id = current_id
+        await asyncio.sleep(_QUERY_GAP_SECONDS)
     return cluster.nodes.settings.metadata_age
 
 
-async def _has_skipped_nothing(cluster: Cluster, part: OwnedPartition) -> bool:
+async def _has_skipped_nothing(cluster: Cluster, partition: OwnedPartition) -> bool:
     """Return True if the former partition was empty, so that reading has begun with the first record of the new one."""
-    if part.first_time is None:
-        return part.mark.end == 0
-    if not (await cluster.latest([part.tp]))[part.tp]:
+    if partition.first_record_time is None:
+        return partition.watermark.end == 0
+    if not (await cluster.latest_offsets([partition.tp]))[partition.tp]:
         return False
-    record = await record_at(cluster.nodes, part.tp, 0)
-    return record is not None and record.timestamp == part.first_time
+    record = await record_at(cluster.nodes, partition.tp, 0)
+    return record is not None and record.timestamp == partition.first_record_time

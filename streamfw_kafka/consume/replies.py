@@ -1,7 +1,7 @@
-"""The reply inbox of a process: reads the reply topic from its end, without a group and without commits.
+"""The sources that read a topic from its end, without a group and without commits: for replies and for broadcasts.
 
-Requests name that topic in ``reply-to``, so a handler answers with an ordinary publish, also in a transaction. Every
-process that sends requests reads all replies of the topic, and `ReplyInbox` picks its own.
+Requests name the reply topic in ``reply-to``, so a handler answers with an ordinary publish, also in a transaction.
+Every process that sends requests reads all replies of the topic, and `ReplyInbox` picks its own.
 """
 
 from __future__ import annotations
@@ -23,56 +23,60 @@ from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, visible_headers
 
-_CONFIG: Final = {"retention.ms": "3600000"}  # a reply is of no use after its request's timeout
+_TOPIC_CONFIG: Final = {"retention.ms": "3600000"}  # a reply is of no use after its request's timeout
 
 
 class ReplySource(Source):
-    """See `streamfw.broker.Source`. `reply_address` is the topic; see the core's `SharedAddress`."""
+    """Reads the replies to this process's requests. `reply_address` is the topic; see the core's `SharedAddress`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._settings = cluster.nodes.settings
         self.reply_address = self._settings.reply_topic
-        self._next: dict[TopicPartition, int] = {}
-        self._opened = AsyncExitStack()
-        self._looked = 0.0
-        self._stopped = False
+        self._next_offsets: dict[TopicPartition, int] = {}
+        self._exit_stack = AsyncExitStack()
+        self._partitions_checked_at = 0.0
+        self._is_stopped = False
         self.closed = False
 
     async def reopen(self) -> None:
-        """See `Source.reopen`. Continues where it was, so replies from the time of an outage arrive."""
-        await self._opened.aclose()
+        """Open a reader, at first at the topic's end.
+
+        Later it continues where it was, so an outage loses no replies.
+        """
+        await self._exit_stack.aclose()
         cluster = self._cluster
         name = self.reply_address
         if await cluster.leaders(name, fresh=True) is None:
             if not self._settings.create_topics:
-                raise (BrokerUnavailable if self._next else BrokerRefused)(
+                raise (BrokerUnavailable if self._next_offsets else BrokerRefused)(
                     f"Kafka: request() needs the topic {name!r} for its replies: create it, name another with "
                     "reply_topic=, or set create_topics=true"
                 )
-            await cluster.create(name, partitions=1, config=_CONFIG)
-        ends = await cluster.ends(name)
-        self._next = {tp: self._next.get(tp, 0) for tp in ends} if self._next else ends
-        self._looked = time.monotonic()
-        spans = {tp: (first, sys.maxsize) for tp, first in self._next.items()}
-        self._reader = await self._opened.enter_async_context(reading(cluster.nodes, spans, wait=0.5))
+            await cluster.create_topic(name, partitions=1, config=_TOPIC_CONFIG)
+        ends = await cluster.topic_ends(name)
+        self._next_offsets = {tp: self._next_offsets.get(tp, 0) for tp in ends} if self._next_offsets else ends
+        self._partitions_checked_at = time.monotonic()
+        spans = {tp: (start, sys.maxsize) for tp, start in self._next_offsets.items()}
+        self._reader = await self._exit_stack.enter_async_context(reading(cluster.nodes, spans, fetch_wait=0.5))
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
-        while not self._stopped:
+        """Wait for new records and return them. Return none once the source has stopped."""
+        while not self._is_stopped:
             task = supervisor_of(self).call("reading replies", self._read(limit))
             await asyncio.wait([task])
-            if not task.cancelled() and (found := task.result()):
-                return found
+            if not task.cancelled() and (deliveries := task.result()):
+                return deliveries
         return ()
 
     async def _read(self, limit: int) -> list[Delivery]:
-        if time.monotonic() - self._looked > self._settings.metadata_age:
-            self._looked = time.monotonic()
-            if len(await self._cluster.partitions(self.reply_address, fresh=True)) != len(self._next):
+        """Poll once. Every `metadata_age` seconds, reopen first if the number of partitions has changed."""
+        if time.monotonic() - self._partitions_checked_at > self._settings.metadata_age:
+            self._partitions_checked_at = time.monotonic()
+            if len(await self._cluster.partitions(self.reply_address, fresh=True)) != len(self._next_offsets):
                 await self.reopen()
-        found = await self._reader.poll(list(self._next), limit)
-        self._next |= {tp: records[-1].offset + 1 for tp, records in found.items()}
+        by_partition = await self._reader.poll(list(self._next_offsets), limit)
+        self._next_offsets |= {tp: records[-1].offset + 1 for tp, records in by_partition.items()}
         return [
             Delivery(
                 name=record.topic,
@@ -82,24 +86,24 @@ class ReplySource(Source):
                 timestamp=record.timestamp / 1000,
                 raw_headers=visible_headers(record.headers),
             )
-            for records in found.values()
+            for records in by_partition.values()
             for record in records
         ]
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`. An inbox ends with its process, so it stores no position."""
+        """Do nothing. This source ends with its process, so it stores no position."""
         return ()
 
     async def flush(self, deadline: float) -> None:
-        """See `Source.flush`."""
+        """Do nothing, because nothing is committed."""
 
     async def stop(self) -> None:
-        """See `Source.stop`."""
-        self._stopped = True
+        """Stop fetching, and cancel a read that is under way."""
+        self._is_stopped = True
         await supervisor_of(self).close()
 
     async def close(self) -> None:
-        """See `Source.close`."""
+        """Stop, and close the reader."""
         await self.stop()
         self.closed = True
-        await self._opened.aclose()
+        await self._exit_stack.aclose()

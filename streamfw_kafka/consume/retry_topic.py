@@ -1,14 +1,14 @@
-"""Retries after long pauses, through a separate topic.
+"""Retries after long delays, through a separate topic.
 
-A message that waits an hour for its next attempt must not hold back its partition for an hour. So the message is
-published to the group's retry topic, with its next attempt and the time of it. When that is confirmed, the original is
-settled. The group also reads its retry topic. Messages that arrive too early wait in memory, and their offsets stay
-open, so the next owner of the partition reads them again.
+A message that waits an hour for its next attempt must not hold back its partition for an hour. So `RetryWriter`
+publishes a copy to the group's retry topic, with its next attempt and the time of it. When that is confirmed, the
+original is settled. The group also reads its retry topic. Messages that arrive too early wait in memory
+(`WaitingRetries`). Their offsets stay open, that is, unsettled, so the next owner of the partition reads them again.
 
-A partition is not read further while too many messages wait, but a pause of an hour must not delay a pause of a minute.
-So if there is more to read, `LongPauseRewriter` writes messages with long pauses again at the end of the topic and
-settles their old offsets. Because each time costs a copy, it writes at most `PACE` messages per second. With very many
-waiting messages, a retry may therefore be late, but never early.
+A partition is not read further while too many messages wait, but a delay of an hour must not hold up a delay of a
+minute. So if there is more to read, `LongDelayRewriter` writes messages with long delays again at the end of the topic
+and settles their old offsets. Because each time costs a copy, it writes at most `MAX_REWRITES_PER_SECOND` messages per
+second. With very many waiting messages, a retry may therefore be late, but never early.
 
 The server deletes records after the topic's retention, whether or not they wait. So a message is also written again
 when half of the retention has passed.
@@ -32,21 +32,21 @@ from streamfw.message import LAST_ERROR, ORIGIN_OFFSET, ORIGIN_PARTITION, Header
 from streamfw.outcome import Ack, Drop, Retry
 from streamfw.util.printable import one_line
 from streamfw_kafka.protocol.records import NOT_BEFORE, number_in
-from streamfw_kafka.publish.publisher import size_of
+from streamfw_kafka.publish.publisher import estimate_size
 
 from .joining import GroupJoiner
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
-from .retention import ASSUMED
+from .retention import ASSUMED_RETENTION_SECONDS
 
 __all__ = [
-    "ADDED",
+    "ADDED_HEADER_BYTES",
     "ATTEMPT",
     "NOT_BEFORE",
     "PUBLISHED",
-    "LongPauseRewriter",
+    "LongDelayRewriter",
     "RetryWriter",
-    "Waiting",
+    "WaitingRetries",
     "restore_copy",
     "retry_copy",
 ]
@@ -55,45 +55,45 @@ log = logging.getLogger("streamfw.kafka")
 
 ATTEMPT: Final = RETRY_ATTEMPT
 PUBLISHED: Final = "streamfw-published"
-ADDED: Final = 400
+ADDED_HEADER_BYTES: Final = 400
 """The size of the headers that a copy has in addition, in bytes, at most. The text of its error is not included."""
-PACE: Final = 500
+MAX_REWRITES_PER_SECOND: Final = 500
 """The number of messages per second that may be written again."""
-SOON: Final = 10.0
-"""Pauses that end within this number of seconds are not written again."""
-_OURS: Final = frozenset({ATTEMPT, LAST_ERROR, NOT_BEFORE, PUBLISHED, ORIGIN_PARTITION, ORIGIN_OFFSET})
-_Entry: TypeAlias = "tuple[int, int, KafkaDelivery, int]"
+DUE_SOON_SECONDS: Final = 10.0
+"""Retries whose delays end within this number of seconds are not written again."""
+_RETRY_HEADERS: Final = frozenset({ATTEMPT, LAST_ERROR, NOT_BEFORE, PUBLISHED, ORIGIN_PARTITION, ORIGIN_OFFSET})
+_HeapEntry: TypeAlias = "tuple[int, int, KafkaDelivery, int]"
 """When a delivery may run, a serial number, the delivery, and when its record was written (milliseconds since 1970)."""
 
 
 def retry_copy(delivery: KafkaDelivery, topic: str, retry: Retry) -> Outgoing:
     """Return the message for the retry topic: the same id, key, body and headers, with the next attempt and its
     time."""
-    when = round((time.time() + (retry.after or 0.0)) * 1000)
-    return _copy(delivery, topic, delivery.attempt + retry.counted, when)
+    due_ms = round((time.time() + (retry.after or 0.0)) * 1000)
+    return _copy_for_retry_topic(delivery, topic, delivery.attempt + retry.counted, due_ms)
 
 
-def _copy(delivery: KafkaDelivery, topic: str, attempt: int, when: int) -> Outgoing:
-    """Return the message for the retry topic. It may run at `when` (milliseconds since 1970)."""
-    told: dict[str, str | bytes] = {
+def _copy_for_retry_topic(delivery: KafkaDelivery, topic: str, attempt: int, due_ms: int) -> Outgoing:
+    """Return the message for the retry topic. It may run at `due_ms` (milliseconds since 1970)."""
+    retry_headers: dict[str, str | bytes] = {
         ATTEMPT: str(attempt),
-        NOT_BEFORE: str(when),
+        NOT_BEFORE: str(due_ms),
         PUBLISHED: str(delivery.published),
         **delivery.origin_headers(),
     }
     if delivery.last_error:
-        told[LAST_ERROR] = _error_of(delivery)
+        retry_headers[LAST_ERROR] = _encoded_error(delivery)
     return Outgoing(
         name=topic,
         body=delivery.body,
         message_id=delivery.message_id,
         key=delivery.key,
-        headers=delivery.headers.merged(told),
+        headers=delivery.headers.merged(retry_headers),
         stored=True,
     )
 
 
-def _error_of(delivery: Delivery) -> bytes:
+def _encoded_error(delivery: Delivery) -> bytes:
     return delivery.last_error.encode("utf-8", "replace")
 
 
@@ -101,230 +101,262 @@ def restore_copy(delivery: KafkaDelivery, name: str) -> int:
     """Turn a delivery of the retry topic into one of the topic `name`, with its attempt. Return when it may run
     (milliseconds since 1970)."""
     headers = delivery.headers
-    places = ((each, number_in(headers, each, -1)) for each in (ORIGIN_PARTITION, ORIGIN_OFFSET))
+    position = ((header, number_in(headers, header, -1)) for header in (ORIGIN_PARTITION, ORIGIN_OFFSET))
     delivery.name = name
     delivery.attempt = number_in(headers, ATTEMPT, 1)
     delivery.last_error = one_line((headers.raw(LAST_ERROR) or b"")[:2000].decode("utf-8", "replace"))
-    delivery.raw_headers = Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in _OURS))
+    delivery.raw_headers = Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in _RETRY_HEADERS))
     delivery.published = number_in(headers, PUBLISHED, 0) or delivery.published
-    delivery.place = {each: str(number) for each, number in places if number >= 0}
+    delivery.place = {header: str(number) for header, number in position if number >= 0}
     return number_in(headers, NOT_BEFORE, 0)
 
 
 class RetryWriter:
     """Publishes the retries of settlements to the retry topic."""
 
-    def __init__(self, opening: GroupJoiner) -> None:
-        self._opening = opening
-        self._subscription = opening.subscription
-        self._settings = opening.settings
-        self._sent: set[tuple[OwnedPartition, int]] = set()  # already published by a settlement that is being repeated
+    def __init__(self, joiner: GroupJoiner) -> None:
+        self._joiner = joiner
+        self._subscription = joiner.subscription
+        self._settings = joiner.settings
+        # Already published by a settlement that is being repeated.
+        self._published: set[tuple[OwnedPartition, int]] = set()
         self._has_warned = False
 
     async def write(self, settlements: Sequence[Settlement]) -> None:
-        """Handle settlements that are not plain acknowledgements. Unsupported ones are refused before anything is done,
-        and retries are published before anything is settled. After an error, the whole group of settlements is
-        repeated."""
-        retry = self._opening.retry_name
-        again: list[tuple[KafkaDelivery, Retry]] = []
+        """Publish a copy to the retry topic for each settlement with `Retry`.
+
+        Unsupported outcomes are refused before anything is done, and retries are published before anything is settled.
+        After an error, the whole group of settlements is repeated.
+        """
+        retry_topic = self._joiner.retry_topic_name
+        retries: list[tuple[KafkaDelivery, Retry]] = []
         for settlement in settlements:
             delivery = settlement.delivery
             outcome = settlement.outcome
-            if isinstance(outcome, Retry) and retry is not None:
+            if isinstance(outcome, Retry) and retry_topic is not None:
                 assert isinstance(delivery, KafkaDelivery)
-                if delivery.part.live and (delivery.part, delivery.offset) not in self._sent:
-                    again.append((delivery, outcome))
+                if (
+                    delivery.owned_partition.is_live
+                    and (delivery.owned_partition, delivery.offset) not in self._published
+                ):
+                    retries.append((delivery, outcome))
             elif not isinstance(outcome, Ack | Drop):
                 raise Unsupported(f"Kafka cannot settle with {outcome!r}: a log only moves on")
-        if again and retry is not None:
-            await self._publish_retries(again, retry)
-        self._sent.clear()
+        if retries and retry_topic is not None:
+            await self._publish_retries(retries, retry_topic)
+        self._published.clear()
 
-    async def _publish_retries(self, again: Sequence[tuple[KafkaDelivery, Retry]], topic: str) -> None:
-        self._warn_of_retention(topic, max(outcome.after or 0.0 for _, outcome in again))
-        answers = await self._opening.publish([retry_copy(delivery, topic, outcome) for delivery, outcome in again])
-        failed: PublishError | None = None
-        for (delivery, _), error in zip(again, answers or [None] * len(again), strict=True):
+    async def _publish_retries(self, retries: Sequence[tuple[KafkaDelivery, Retry]], topic: str) -> None:
+        self._warn_of_retention(topic, max(outcome.after or 0.0 for _, outcome in retries))
+        results = await self._joiner.publish([retry_copy(delivery, topic, outcome) for delivery, outcome in retries])
+        failure: PublishError | None = None
+        for (delivery, _), error in zip(retries, results or [None] * len(retries), strict=True):
             if error is None:
-                self._sent.add((delivery.part, delivery.offset))
+                self._published.add((delivery.owned_partition, delivery.offset))
             else:
-                failed = error
-        if failed is not None:
-            raise BrokerUnavailable(f"{self._subscription!r}: publishing to its retry topic: {failed}") from failed
+                failure = error
+        if failure is not None:
+            raise BrokerUnavailable(f"{self._subscription!r}: publishing to its retry topic: {failure}") from failure
 
-    def _warn_of_retention(self, topic: str, pause: float) -> None:
-        retention = self._opening.retry_retention
-        if self._has_warned or pause < (ASSUMED if retention is None else retention):
+    def _warn_of_retention(self, topic: str, delay: float) -> None:
+        """Warn once if a delay is longer than the retry topic keeps its records."""
+        retention = self._joiner.retry_retention
+        if self._has_warned or delay < (ASSUMED_RETENTION_SECONDS if retention is None else retention):
             return
         self._has_warned = True
         log.warning(
             "%r: a pause of %g s needs a longer retention of %r, which is %s. The retry is written again in time while "
             "the subscriber runs, but a stop of half the retention can lose it; set retention.ms well above the pause",
-            self._subscription, pause, topic,
+            self._subscription, delay, topic,
             "unknown without the right DescribeConfigs" if retention is None else f"{retention:g} s",
         )  # fmt: skip
 
     def can_retry(self, delivery: Delivery) -> bool:
-        """See `Source.can_retry`. A copy has additional headers, and the retry topic has a size limit. With compression
-        the size is unknown."""
-        limit = self._opening.retry_limit
-        most = self._settings.max_batch
-        size = size_of(delivery) + ADDED + len(_error_of(delivery))
-        if most is not None and size > most:
+        """Return whether a copy of the delivery fits into the retry topic.
+
+        A copy has additional headers, and the retry topic has a size limit. With compression the size is unknown.
+        """
+        limit = self._joiner.retry_max_bytes
+        max_batch = self._settings.max_batch
+        size = estimate_size(delivery) + ADDED_HEADER_BYTES + len(_encoded_error(delivery))
+        if max_batch is not None and size > max_batch:
             return False
         if limit is None or self._settings.compression != "none":
             return True
         return size <= limit
 
 
-class Waiting:
+class WaitingRetries:
     """Deliveries of the retry topic that wait for their time. `name` is the topic that they were first published to,
-    and `bytes` the total size of their bodies."""
+    and `body_bytes` the total size of their bodies."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._heap: list[_Entry] = []
-        self._count = 0
-        self.bytes = 0
-        self._oldest = math.inf  # no waiting record was written before this time
+        self._heap: list[_HeapEntry] = []
+        self._serial = 0
+        self.body_bytes = 0
+        self._oldest_written_ms = math.inf  # no waiting record was written before this time
 
     def __len__(self) -> int:
         return len(self._heap)
 
-    def take(self, deliveries: Iterable[KafkaDelivery], now: float) -> list[KafkaDelivery]:
+    def keep_early(self, deliveries: Iterable[KafkaDelivery], now: float) -> list[KafkaDelivery]:
         """Keep the deliveries that have to wait, and return the others."""
-        due: list[KafkaDelivery] = []
+        due_now: list[KafkaDelivery] = []
         for delivery in deliveries:
-            written = delivery.published
-            when = restore_copy(delivery, self._name)
-            if when <= now * 1000:
-                due.append(delivery)
+            written_ms = delivery.published
+            due_ms = restore_copy(delivery, self._name)
+            if due_ms <= now * 1000:
+                due_now.append(delivery)
             else:
-                self._push(delivery, when, written)
-        return due
+                self._push(delivery, due_ms, written_ms)
+        return due_now
 
     def first_due(self, now: float) -> KafkaDelivery | None:
         """Return a delivery whose time has come, and leave it here."""
-        if self._heap and self._heap[0][0] <= now * 1000 and self._heap[0][2].part.live:
+        if self._heap and self._heap[0][0] <= now * 1000 and self._heap[0][2].owned_partition.is_live:
             return self._heap[0][2]
         return None
 
-    def due(self, now: float) -> list[KafkaDelivery]:
-        """Return the deliveries whose time has come."""
-        found: list[KafkaDelivery] = []
+    def pop_due(self, now: float) -> list[KafkaDelivery]:
+        """Remove and return the deliveries whose time has come."""
+        deliveries: list[KafkaDelivery] = []
         while self._heap and self._heap[0][0] <= now * 1000:
             delivery = heapq.heappop(self._heap)[2]
-            heapq.heappop(delivery.part.due)  # the same one, because both heaps have the same order
-            self.bytes -= len(delivery.body)
-            if delivery.part.live:
-                found.append(delivery)
-        return found
+            heapq.heappop(delivery.owned_partition.due_times)  # the same one, because both heaps have the same order
+            self.body_bytes -= len(delivery.body)
+            if delivery.owned_partition.is_live:
+                deliveries.append(delivery)
+        return deliveries
 
-    def take_out(self, part: OwnedPartition, most: int, *, first: bool) -> list[tuple[KafkaDelivery, int]]:
-        """Remove half of the long pauses of a partition, at most `most`, and return them with their times (milliseconds
-        since 1970). `first`: those with the lowest offsets. Otherwise: the longest pauses."""
-        soon = (time.time() + SOON) * 1000
-        long = [entry for entry in self._heap if entry[2].part is part and entry[0] > soon]
-        long.sort(key=lambda entry: entry[2].offset if first else -entry[0])
-        return self._remove(long[: min(most, (len(long) + 1) // 2)])
+    def pop_long_delays(
+        self, partition: OwnedPartition, max_count: int, *, lowest_offsets: bool
+    ) -> list[tuple[KafkaDelivery, int]]:
+        """Remove half of a partition's deliveries with long delays, at most `max_count`, and return them with their due
+        times.
 
-    def take_old(self, before: float, most: int) -> list[tuple[KafkaDelivery, int]]:
-        """Like `take_out`, for the records that were written before this time (seconds since 1970)."""
-        if self._oldest >= before * 1000:
+        The times are in milliseconds since 1970. With `lowest_offsets`, take those with the lowest offsets. Otherwise
+        take the longest delays.
+        """
+        soon_ms = (time.time() + DUE_SOON_SECONDS) * 1000
+        candidates = [entry for entry in self._heap if entry[2].owned_partition is partition and entry[0] > soon_ms]
+        candidates.sort(key=lambda entry: entry[2].offset if lowest_offsets else -entry[0])
+        return self._remove(candidates[: min(max_count, (len(candidates) + 1) // 2)])
+
+    def pop_written_before(self, before: float, max_count: int) -> list[tuple[KafkaDelivery, int]]:
+        """Remove the deliveries whose records were written before this time (seconds since 1970), as `pop_long_delays`
+        does.
+        """
+        if self._oldest_written_ms >= before * 1000:
             return []
-        return self._remove([entry for entry in self._heap if entry[3] < before * 1000][:most])
+        return self._remove([entry for entry in self._heap if entry[3] < before * 1000][:max_count])
 
-    def _remove(self, taken: Sequence[_Entry]) -> list[tuple[KafkaDelivery, int]]:
-        counts = {entry[1] for entry in taken}
-        self._keep([entry for entry in self._heap if entry[1] not in counts])
-        for part in {entry[2].part for entry in taken}:
-            part.due = sorted(entry[0] for entry in self._heap if entry[2].part is part)
-        return [(delivery, when) for when, _, delivery, _ in taken]
+    def _remove(self, taken: Sequence[_HeapEntry]) -> list[tuple[KafkaDelivery, int]]:
+        serials = {entry[1] for entry in taken}
+        self._replace_entries([entry for entry in self._heap if entry[1] not in serials])
+        for partition in {entry[2].owned_partition for entry in taken}:
+            partition.due_times = sorted(entry[0] for entry in self._heap if entry[2].owned_partition is partition)
+        return [(delivery, due_ms) for due_ms, _, delivery, _ in taken]
 
-    def put_back(self, delivery: KafkaDelivery, when: int) -> None:
+    def restore(self, delivery: KafkaDelivery, due_ms: int) -> None:
         """Let a delivery wait again, if its partition is still ours. Its record then counts as old."""
-        if delivery.part.live:
-            self._push(delivery, when, 0)
+        if delivery.owned_partition.is_live:
+            self._push(delivery, due_ms, 0)
 
     def forget_lost(self) -> None:
         """Drop the deliveries of partitions that have moved."""
-        self._keep([entry for entry in self._heap if entry[2].part.live])
+        self._replace_entries([entry for entry in self._heap if entry[2].owned_partition.is_live])
 
     def clear(self) -> None:
         """Drop all deliveries."""
-        self._keep([])
+        self._replace_entries([])
 
-    def _push(self, delivery: KafkaDelivery, when: int, written: int) -> None:
-        self._oldest = min(self._oldest, written)
-        self._count += 1
-        self.bytes += len(delivery.body)
-        heapq.heappush(self._heap, (when, self._count, delivery, written))
-        heapq.heappush(delivery.part.due, when)
+    def _push(self, delivery: KafkaDelivery, due_ms: int, written_ms: int) -> None:
+        self._oldest_written_ms = min(self._oldest_written_ms, written_ms)
+        self._serial += 1
+        self.body_bytes += len(delivery.body)
+        heapq.heappush(self._heap, (due_ms, self._serial, delivery, written_ms))
+        heapq.heappush(delivery.owned_partition.due_times, due_ms)
 
-    def _keep(self, entries: list[_Entry]) -> None:
+    def _replace_entries(self, entries: list[_HeapEntry]) -> None:
         self._heap = entries
         heapq.heapify(self._heap)
-        self.bytes = sum(len(delivery.body) for _, _, delivery, _ in entries)
-        self._oldest = min((entry[3] for entry in entries), default=math.inf)
+        self.body_bytes = sum(len(delivery.body) for _, _, delivery, _ in entries)
+        self._oldest_written_ms = min((entry[3] for entry in entries), default=math.inf)
 
 
-class LongPauseRewriter:
-    """Writes messages with long pauses again at the end of the retry topic, if its partitions are full and have more to
-    read, or before the retention removes the messages."""
+class LongDelayRewriter:
+    """Writes messages with long delays again at the end of the retry topic, if its partitions are full and have more to
+    read, or before the retention removes the messages.
+    """
 
-    def __init__(self, waiting: Waiting, opening: GroupJoiner) -> None:
+    def __init__(self, waiting: WaitingRetries, joiner: GroupJoiner) -> None:
         self._waiting = waiting
-        self._opening = opening
-        self._rest = 0.0  # no room is made before this time (monotonic clock)
-        self._next_renewal = 0.0  # when old records are looked for again, because that reads all waiting messages
-        self._rebalances = 0  # number of rebalances when lost deliveries were last dropped
+        self._joiner = joiner
+        self._cooldown_until = 0.0  # a full partition is not relieved before this time (monotonic clock)
+        self._next_age_check_at = 0.0  # when old records are searched again, because that reads all waiting messages
+        self._rebalance_count = 0  # number of rebalances when lost deliveries were last dropped
 
-    def look(self, group: Membership) -> None:
-        """Check the partitions of the retry topic before each read. They are also not read further while too many bytes
-        wait in memory."""
+    def check(self, membership: Membership) -> None:
+        """Start a rewrite if one is needed. Call it before each read.
+
+        It also pauses the partitions of the retry topic while too many bytes wait in memory.
+        """
         waiting = self._waiting
-        settings = self._opening.settings
-        if self._rebalances != group.rebalances:
-            self._rebalances = group.rebalances
+        settings = self._joiner.settings
+        if self._rebalance_count != membership.rebalance_count:
+            self._rebalance_count = membership.rebalance_count
             waiting.forget_lost()
-        shut = waiting.bytes >= self._opening.subscription.max_bytes
-        for tp, part in group.parts.items():
-            if tp.topic != self._opening.retry_name:
+        is_over_budget = waiting.body_bytes >= self._joiner.subscription.max_bytes
+        for tp, partition in membership.partitions.items():
+            if tp.topic != self._joiner.retry_topic_name:
                 continue
-            part.shut = shut
+            partition.is_paused = is_over_budget
             if (
-                part.full(settings.open_limit, settings.window_limit)
-                and group.committer.writing is None
-                and time.monotonic() >= self._rest
-                and group.consumer.buffered(tp)
+                partition.is_full(settings.open_limit, settings.window_limit)
+                and membership.committer.rewrite_task is None
+                and time.monotonic() >= self._cooldown_until
+                and membership.consumer.has_buffered(tp)
             ):
-                wide = part.mark.window >= settings.window_limit
-                self._begin(group, waiting.take_out(part, 2 * PACE, first=wide))
-        if waiting and group.committer.writing is None and time.monotonic() >= self._next_renewal:
-            self._next_renewal = time.monotonic() + 1.0
-            retention = self._opening.retry_retention
-            half = (ASSUMED if retention is None else retention) / 2
-            self._begin(group, waiting.take_old(time.time() - half, PACE))
+                is_window_full = partition.watermark.window >= settings.window_limit
+                self._start_rewrite(
+                    membership,
+                    waiting.pop_long_delays(partition, 2 * MAX_REWRITES_PER_SECOND, lowest_offsets=is_window_full),
+                )
+        if waiting and membership.committer.rewrite_task is None and time.monotonic() >= self._next_age_check_at:
+            self._next_age_check_at = time.monotonic() + 1.0
+            retention = self._joiner.retry_retention
+            half_retention = (ASSUMED_RETENTION_SECONDS if retention is None else retention) / 2
+            self._start_rewrite(
+                membership, waiting.pop_written_before(time.time() - half_retention, MAX_REWRITES_PER_SECOND)
+            )
 
-    def _begin(self, group: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
+    def _start_rewrite(self, membership: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
         if taken:
-            self._rest = max(self._rest, time.monotonic()) + len(taken) / PACE
-            group.committer.writing = group.chores.spawn("rewriting long pauses", self._write(group, taken))
+            self._cooldown_until = max(self._cooldown_until, time.monotonic()) + len(taken) / MAX_REWRITES_PER_SECOND
+            membership.committer.rewrite_task = membership.background_tasks.spawn(
+                "rewriting long pauses", self._rewrite(membership, taken)
+            )
 
-    async def _write(self, group: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
+    async def _rewrite(self, membership: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
         """Write these messages again. Those that cannot be written keep waiting at their old offsets."""
-        copies = [_copy(delivery, delivery.part.tp.topic, delivery.attempt, when) for delivery, when in taken]
-        answers: Sequence[PublishError | None] | Sequence[BrokerError]
+        copies = [
+            _copy_for_retry_topic(delivery, delivery.owned_partition.tp.topic, delivery.attempt, due_ms)
+            for delivery, due_ms in taken
+        ]
+        results: Sequence[PublishError | None] | Sequence[BrokerError]
         try:
-            answers = await self._opening.publish(copies) or [None] * len(copies)
+            results = await self._joiner.publish(copies) or [None] * len(copies)
         except BrokerError as error:
-            answers = [error] * len(copies)
+            results = [error] * len(copies)
         finally:
-            group.committer.writing = None
-        for (delivery, when), answer in zip(taken, answers, strict=True):
-            if answer is None:
-                delivery.part.mark.resolve(delivery.offset)
+            membership.committer.rewrite_task = None
+        for (delivery, due_ms), result in zip(taken, results, strict=True):
+            if result is None:
+                delivery.owned_partition.watermark.resolve(delivery.offset)
             else:
-                self._waiting.put_back(delivery, when)
-        if failed := [answer for answer in answers if answer is not None]:
-            log.info("%r: %d messages cannot be written again: %s", self._opening.subscription, len(failed), failed[0])
+                self._waiting.restore(delivery, due_ms)
+        if failures := [result for result in results if result is not None]:
+            log.info(
+                "%r: %d messages cannot be written again: %s", self._joiner.subscription, len(failures), failures[0]
+            )

@@ -1,4 +1,8 @@
-"""How long a member can be sure that its group has not removed it. `membership` explains what depends on that."""
+"""Tracks how long a member can be sure that its group has not removed it.
+
+The group removes a member after `session_timeout` without a heartbeat, and gives its partitions to others. `Membership`
+stops its handlers before that can happen.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,16 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw_kafka.settings import Settings
 
-SURE = 0.9  # of the session timeout or the rebalance timeout; the rest is for ending handlers and joining
-TWINS = 3  # a static member that was removed so often in a row has a twin
+SAFE_FRACTION = 0.9  # of the session timeout or the rebalance timeout; the rest is for cancelling handlers and joining
+DUPLICATE_AFTER_REMOVALS = 3  # a static member that was removed so often in a row shares its name with another process
 
 
-class Session:
-    """`on_doubt` is called when the session may end. `removals`: when the group removed the member or its predecessors.
+class GroupSession:
+    """The session of one member, which each accepted heartbeat extends.
 
-    `in_doubt`: the member has held its handlers back for that reason.
+    - `on_doubt` is called when the session may end.
+    - `removals`: the monotonic times at which the group removed the member or its predecessors.
+    - `in_doubt`: the member has paused its handlers because the session may end.
     """
 
     def __init__(
@@ -29,40 +35,48 @@ class Session:
         self._on_doubt = on_doubt
         self._removals = removals
         self._timer: asyncio.TimerHandle | None = None
-        self._sure_until = math.inf
+        self._safe_until = math.inf
         self.in_doubt = False
 
     def extend(self, alive_at: float) -> bool:
-        """Note that the session was alive at this monotonic time. Return whether it surely still is."""
+        """Record that the session was alive at this monotonic time. Return whether it surely still is."""
         self.stop_timer()
-        left = alive_at + SURE * self._settings.session_timeout - time.monotonic()
-        if left <= 0:
+        seconds_left = alive_at + SAFE_FRACTION * self._settings.session_timeout - time.monotonic()
+        if seconds_left <= 0:
             self._on_doubt()
             return False
-        if self._subscription.ordered_by is not None or limits_keys(self._subscription):
-            self._timer = asyncio.get_running_loop().call_later(left, self._on_doubt)
-        self._sure_until = time.monotonic() + left
-        self._subscription.pump.claims_valid_for(left, self._check)
+        if self._subscription.ordered_by is not None or has_limit_by_key(self._subscription):
+            self._timer = asyncio.get_running_loop().call_later(seconds_left, self._on_doubt)
+        self._safe_until = time.monotonic() + seconds_left
+        self._subscription.pump.claims_valid_for(seconds_left, self._check)
         return True
 
     def stop_timer(self) -> None:
-        """Cancel the call of `on_doubt` that would end running handlers."""
+        """Cancel the call of `on_doubt` that would cancel running handlers."""
         if self._timer is not None:
             self._timer.cancel()
 
     def _check(self) -> None:
-        """Called before a handler begins. After a suspension, that is earlier than any timer or heartbeat."""
-        if time.monotonic() >= self._sure_until:
+        """Call `on_doubt` if the safe time is over. The pump calls this before a handler starts.
+
+        After the process was suspended, that is earlier than any timer or heartbeat.
+        """
+        if time.monotonic() >= self._safe_until:
             self._on_doubt()
 
-    def note_removal(self) -> BrokerRefused | None:
-        """Return an error if two processes have the same ``group.instance.id``. They remove each other again and again,
-        and both believe that they own the partitions. aiokafka sends no instance id with heartbeats and commits, so the
-        server does not tell them."""
+    def record_removal(self) -> BrokerRefused | None:
+        """Record that the group has removed the member. Return an error if that has happened suspiciously often.
+
+        Two processes with the same ``group.instance.id`` remove each other again and again, and both believe that they
+        own the partitions. aiokafka sends no instance id with heartbeats and commits, so the server does not report it
+        to them.
+        """
         settings = self._settings
         now = time.monotonic()
-        self._removals[:] = [at for at in self._removals if now - at < settings.session_timeout] + [now]
-        if not settings.static_member or len(self._removals) < TWINS:
+        self._removals[:] = [
+            removed_at for removed_at in self._removals if now - removed_at < settings.session_timeout
+        ] + [now]
+        if not settings.static_member or len(self._removals) < DUPLICATE_AFTER_REMOVALS:
             return None
         return BrokerRefused(
             f"{self._subscription!r}: thrown out of the group {len(self._removals)} times in "
@@ -71,7 +85,7 @@ class Session:
         )
 
 
-def limits_keys(subscription: Subscription) -> bool:
+def has_limit_by_key(subscription: Subscription) -> bool:
     """Return whether a `Limit` by key relies on each key having one owner."""
     permits = subscription.permits
     return permits is not None and permits.by_key

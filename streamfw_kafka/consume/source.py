@@ -1,13 +1,14 @@
 """Source for a Kafka topic: delivers records, accepts settlements in any order, and commits one offset per partition.
 
-    getmany (one at a time, from fetch) -> gate -> mark as open -> deliveries -> ... -> settle -> position
-                                                                                   timer -> commit (see `membership`)
+A fetch calls aiokafka's ``getmany``, one call at a time, and marks the offsets of its records as *open*. A settlement
+resolves them. The lowest open offset of a partition is its position, which a timer commits (see `membership`).
 
-Theory of operation
-    All steps that decide what is committed are synchronous: the return of ``getmany``, the check of the gate, and
-    marking the offsets as open. So each record is either marked as open, or will be read again after a seek.
+All steps that decide what is committed are synchronous: the return of ``getmany``, the check that the member still has
+its assignment, and marking the offsets as open. So each record is either marked as open, or will be read again after a
+seek.
 
-    `polling` chooses the partitions and the amount for each read.
+`polling` chooses the partitions and the amount for each read. After a crash, `CrashRecovery` decides which messages may
+start.
 
 A consumer fetches only from leaders. There is no ``client.rack``.
 """
@@ -39,415 +40,470 @@ from streamfw.errors import (
 )
 from streamfw.outcome import ACK
 from streamfw_kafka.admin.group_status import PartitionStatus
-from streamfw_kafka.errors import translated
-from streamfw_kafka.protocol.attempts import State
+from streamfw_kafka.errors import translate_error
+from streamfw_kafka.protocol.attempts import AttemptState
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 
 from .damaged import DamagedPartitions
 from .joining import GroupJoiner
 from .membership import Membership, holds_back
 from .monitor import SourceMonitor
-from .partition import KafkaDelivery, OwnedPartition, maker_of
-from .polling import MOST, POLL, Poller, ReadAhead, Records
-from .recovery import MOST_AHEAD, Recovery
-from .retry_topic import RetryWriter, Waiting
+from .partition import KafkaDelivery, OwnedPartition, delivery_factory
+from .polling import MAX_RECORDS_PER_POLL, POLL_SECONDS, PartitionPoller, ReadAhead, Records
+from .recovery import MAX_READ_AHEAD, CrashRecovery
+from .retry_topic import RetryWriter, WaitingRetries
 from .transactions import KafkaTransaction
 
 log = logging.getLogger("streamfw.kafka")
 
-FEW = 50  # records per getmany after a crash, so that all partitions get their turn
-SIGN_OFF = 1.5  # seconds for the last commit
-CLOSE = 3.0  # seconds to leave the group; both together are less than a drain waits
+CAREFUL_POLL_RECORDS = 50  # records per getmany after a crash, so that all partitions are served
+LAST_COMMIT_SECONDS = 1.5  # time for the last commit
+LEAVE_GROUP_SECONDS = 3.0  # with `LAST_COMMIT_SECONDS`, this is less than a drain waits
 
 
-class _Stage(Enum):
+class _SourceStage(Enum):
     RUNNING = auto()
     STOPPED = auto()  # it fetches no more, and still accepts settlements
     CLOSED = auto()
 
 
 class KafkaSource(Source):
-    """See `streamfw.broker.Source`."""
+    """The source of one subscription, as a member of its consumer group. See `streamfw.broker.Source`."""
 
-    group: Membership
+    group: Membership  # set by `reopen`, and replaced each time the source joins its group again
 
-    def __init__(self, opening: GroupJoiner) -> None:
-        self._opening = opening
-        subscription = opening.subscription
+    def __init__(self, joiner: GroupJoiner) -> None:
+        self._joiner = joiner
+        subscription = joiner.subscription
         self._subscription = subscription
-        settings = opening.settings
-        bundled = subscription.batch is not None and not opening.topic.mixed_batches
-        self._make = maker_of("partition" if subscription.transactional else subscription.ordered_by, bundled)
-        opening.tasks = supervisor_of(self)
-        self._damaged = DamagedPartitions(subscription, MOST, (settings.open_limit, settings.window_limit))
-        self.watch = SourceMonitor(opening, lambda: self._fetching and not self._held_up, self._damaged.stands)
-        self._waiting = Waiting(opening.topic.name)
-        self._poller = Poller(opening, self._damaged, self._waiting)
-        self._ahead = ReadAhead()
-        self._retries = RetryWriter(opening)
-        self._stage = _Stage.RUNNING
-        self._fetching = False
-        self._held_up = False  # by `recovery`, when the last fetch looked
-        self._with_copies: set[str] = set()  # topics in which the pattern has passed over a record
-        self.jumps = 0
+        settings = joiner.settings
+        bundled = subscription.batch is not None and not joiner.topic.mixed_batches
+        self._make_deliveries = delivery_factory(
+            "partition" if subscription.transactional else subscription.ordered_by, bundled
+        )
+        joiner.tasks = supervisor_of(self)
+        self._damaged = DamagedPartitions(
+            subscription, MAX_RECORDS_PER_POLL, (settings.open_limit, settings.window_limit)
+        )
+        self.monitor = SourceMonitor(
+            joiner, lambda: self._is_fetching and not self._is_blocked_by_recovery, self._damaged.is_stuck
+        )
+        self._waiting_retries = WaitingRetries(joiner.topic.name)
+        self._poller = PartitionPoller(joiner, self._damaged, self._waiting_retries)
+        self._read_ahead = ReadAhead()
+        self._retry_writer = RetryWriter(joiner)
+        self._stage = _SourceStage.RUNNING  # only moves forward
+        self._is_fetching = False  # a call of `fetch` is under way
+        self._is_blocked_by_recovery = False  # as of the last check in `fetch`
+        self._topics_with_copies: set[str] = set()  # topics in which the pattern has skipped a dead letter or a retry
+        self.jump_count = 0  # how often reading has met an offset that does not exist
 
     async def reopen(self) -> None:
-        """See `Source.reopen`. Joins the group as a new member, so all earlier deliveries are lost."""
+        """Join the group as a new member, so all earlier deliveries are lost.
+
+        An earlier membership commits and leaves.
+        """
         self._require_open()
-        if hasattr(self, "group") and self.group.ours and self.group.gate:
+        if hasattr(self, "group") and self.group.owns_partitions and self.group.is_assigned:
             self._subscription.pump.hold()
             await self.group.hand_over(time.monotonic())
             await self.group.committer.commit()  # so that settled messages do not come again
         await self._leave()
-        self.group = await self._opening.join()
-        self._recovery = Recovery(self._subscription, self.group, self._is_stopped)
-        self.group.consumer.make = self._deliveries
+        self.group = await self._joiner.join()
+        self._recovery = CrashRecovery(self._subscription, self.group, self._is_stopped)
+        self.group.consumer.convert_records = self._to_deliveries
         try:
             self._require_open()  # it may have been closed during the join
         except BrokerClosed:
             await self._leave()
             raise
-        self.watch.begin(self.group, asyncio.get_running_loop().time())
-        self.group.chores.repeat("committing", self.group.committer.keep_committing, retry=POLL)
-        self.group.chores.repeat("monitoring the partitions", self.watch.step, retry=0.0)
+        self.monitor.start(self.group, asyncio.get_running_loop().time())
+        self.group.background_tasks.repeat("committing", self.group.committer.commit_periodically, retry=POLL_SECONDS)
+        self.group.background_tasks.repeat("monitoring the partitions", self.monitor.step, retry=0.0)
 
     # -- fetch
 
     @property
     def closed(self) -> bool:
         """Whether `close` was called."""
-        return self._stage is _Stage.CLOSED
+        return self._stage is _SourceStage.CLOSED
 
     def _is_stopped(self) -> bool:
-        return self._stage is not _Stage.RUNNING
+        return self._stage is not _SourceStage.RUNNING
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
-        self._fetching = True
+        """Wait for deliveries and return them. Return none once the source has stopped."""
+        self._is_fetching = True
         recovery = self._recovery
         try:
-            while self._stage is _Stage.RUNNING:
+            while self._stage is _SourceStage.RUNNING:
                 self.group.check()
-                self._held_up = recovery.must_wait()
-                if not self.group.gate:
-                    await self.group.wait_opened()
-                elif self._held_up:
-                    await recovery.pause()
-                    self.group.raise_errors()
+                self._is_blocked_by_recovery = recovery.must_wait()
+                if not self.group.is_assigned:
+                    await self.group.wait_for_assignment()
+                elif self._is_blocked_by_recovery:
+                    await recovery.wait_for_progress()
+                    self.group.raise_group_errors()
                 elif recovery.is_careful():
-                    if found := await self._with_care(limit, max_bytes):
-                        return self._with_pauses(found)
-                elif found := self._from_before(limit, max_bytes) or await self._read(limit, max_bytes):
+                    if deliveries := await self._fetch_after_crash(limit, max_bytes):
+                        return self._postpone_delayed(deliveries)
+                elif deliveries := self._take_buffered(limit, max_bytes) or await self._read(limit, max_bytes):
                     if not (recovery.must_wait() or recovery.is_careful()):  # a read may outlast a rebalance
-                        return self._with_pauses(found)
-                    self._ahead.queue.extendleft(reversed(found))
+                        return self._postpone_delayed(deliveries)
+                    self._read_ahead.queue.extendleft(reversed(deliveries))
         finally:
-            self._fetching = False
+            self._is_fetching = False
         self._require_open()
         return ()
 
-    def _with_pauses(self, found: list[KafkaDelivery]) -> list[KafkaDelivery]:
-        """Let deliveries wait for the rest of the pauses that began with a former owner."""
-        if any([part.notes.by_offset for part in self.group.parts.values()]):  # noqa: C419 - a list is faster
-            for delivery in found:
-                if seconds := delivery.part.notes.pause_left(delivery.offset):
+    def _postpone_delayed(self, deliveries: list[KafkaDelivery]) -> list[KafkaDelivery]:
+        """Let deliveries wait for the remainder of the retry delays that started with a former owner, and
+        return them.
+        """
+        if any([partition.attempts.by_offset for partition in self.group.partitions.values()]):  # noqa: C419 - a list is faster
+            for delivery in deliveries:
+                if seconds := delivery.owned_partition.attempts.delay_left(delivery.offset):
                     self._subscription.pump.postpone(delivery, seconds)
-        return found
+        return deliveries
 
-    async def _with_care(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
-        """Read ahead, and return the messages that may begin after a crash; see `recovery`."""
-        queue = self._ahead.queue
+    async def _fetch_after_crash(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
+        """Read ahead, and return the messages that may start after a crash; see `CrashRecovery`."""
+        queue = self._read_ahead.queue
         recovery = self._recovery
-        queue.extend(self._waiting.due(time.time()))
-        wanted = recovery.starved or len(queue) < MOST_AHEAD  # other keys may follow those that wait
-        if not queue or (wanted and self._ahead.estimated_bytes() < max_bytes):
-            count = MOST if recovery.starved else max(FEW, recovery.capacity)
+        queue.extend(self._waiting_retries.pop_due(time.time()))
+        needs_more = recovery.is_starved or len(queue) < MAX_READ_AHEAD  # other keys may follow those that wait
+        if not queue or (needs_more and self._read_ahead.estimated_bytes() < max_bytes):
+            count = MAX_RECORDS_PER_POLL if recovery.is_starved else max(CAREFUL_POLL_RECORDS, recovery.capacity)
             queue.extend(await self._read(count, sys.maxsize, wait=not queue))
-        self._held_up = bool(queue)
+        self._is_blocked_by_recovery = bool(queue)
         return await recovery.take(queue, limit) if queue and not recovery.must_wait() else []
 
-    def _from_before(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
+    def _take_buffered(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
         """Return records that did not fit into the last fetch, and messages that have waited long enough."""
-        if self._waiting:
-            self._ahead.queue.extend(self._waiting.due(time.time()))
-        return self._ahead.take(limit, max_bytes)
+        if self._waiting_retries:
+            self._read_ahead.queue.extend(self._waiting_retries.pop_due(time.time()))
+        return self._read_ahead.take(limit, max_bytes)
 
     async def _read(self, limit: int, max_bytes: int, wait: bool = True) -> list[KafkaDelivery]:
-        group = self.group
+        """Poll once, and return the new deliveries that fit into `max_bytes`.
+
+        Return none after an error that can be mended.
+        """
+        membership = self.group
         try:
-            records = await self._poller.poll(group, min(limit, MOST), wait)
+            records = await self._poller.poll(membership, min(limit, MAX_RECORDS_PER_POLL), wait)
         except (NoOffsetForPartitionError, OffsetOutOfRangeError) as error:
-            await self._out_of_range(error)
+            await self._handle_out_of_range(error)
             return []
         except UnicodeDecodeError:  # a header name that is not UTF-8
             tolerate_undecodable_headers()
-            group.rewind()
+            membership.rewind()
             return []
         except Exception as error:
-            if self._survives(group, error):
+            if self._recover_from_read_error(membership, error):
                 return []
             if not isinstance(error, KafkaError):
                 raise
-            raise translated(error, f"reading {self._subscription.name!r}") from error
+            raise translate_error(error, f"reading {self._subscription.name!r}") from error
         # There is no suspension from here on, nor since the client moved its position.
-        if not group.gate:
-            # Every partition is seeked before the gate opens. Comparing epochs would not be enough; see `membership`.
+        if not membership.is_assigned:
+            # Every partition is seeked before reading resumes. Comparing epochs would not be enough; see `membership`.
             return []
-        return self._ahead.fit(self._admit(group, records), max_bytes)
+        return self._read_ahead.fit_into_budget(self._admit(membership, records), max_bytes)
 
-    def _survives(self, group: Membership, error: Exception) -> bool:
+    def _recover_from_read_error(self, membership: Membership, error: Exception) -> bool:
         """Undo a failed read. Return True if the source is stopping, or if only some damaged partitions have failed."""
-        raised = [group.parts[tp] for tp in group.consumer.take_raised() if tp in group.parts]
-        group.rewind()  # without a suspension, because the next commit would use the client's position
+        failed = [
+            membership.partitions[tp]
+            for tp in membership.consumer.pop_failed_partitions()
+            if tp in membership.partitions
+        ]
+        membership.rewind()  # without a suspension, because the next commit would use the client's position
         if self._is_stopped():
             return True
-        group.check()  # the reason of the interruption says more
-        for part in raised:
-            self._damaged.met(part, error, time.monotonic())
-        return bool(raised)
+        membership.check()  # the reason of the interruption says more
+        for partition in failed:
+            self._damaged.record_error(partition, error, time.monotonic())
+        return bool(failed)
 
-    def _admit(self, group: Membership, records: Records) -> list[KafkaDelivery]:
+    def _admit(self, membership: Membership, records: Records) -> list[KafkaDelivery]:
         """Mark records as open. Return those that are unfinished, meant for this group, and due."""
-        found: list[KafkaDelivery] = []
-        for tp, some in records.items():
-            part = group.parts[tp]
-            part.hold(some)
-            if some[0].offset == 0:
-                part.first_time = some[0].published
+        deliveries: list[KafkaDelivery] = []
+        for tp, batch in records.items():
+            partition = membership.partitions[tp]
+            partition.mark_open(batch)
+            if batch[0].offset == 0:
+                partition.first_record_time = batch[0].published
             if self._damaged:
-                self._damaged.read(tp)
-            if part.finished:
-                some = part.without_finished(some)
-            if part.letters:
-                some = part.without_foreign(some, self._subscription.group)
-            if self._opening.topic.pattern is not None:
-                some = self._without_copies(part, some)
-            found += self._waiting.take(some, time.time()) if tp.topic == self._opening.retry_name else some
-            if part.notes.by_offset:
-                part.restore_attempts(some)
-        return found
+                self._damaged.record_success(tp)
+            if partition.finished_earlier:
+                batch = partition.without_finished(batch)
+            if partition.has_requeued:
+                batch = partition.without_foreign(batch, self._subscription.group)
+            if self._joiner.topic.pattern is not None:
+                batch = self._without_copies(partition, batch)
+            deliveries += (
+                self._waiting_retries.keep_early(batch, time.time())
+                if tp.topic == self._joiner.retry_topic_name
+                else batch
+            )
+            if partition.attempts.by_offset:
+                partition.restore_attempts(batch)
+        return deliveries
 
-    def _without_copies(self, part: OwnedPartition, deliveries: list[KafkaDelivery]) -> list[KafkaDelivery]:
-        """Settle the dead letters and retries that the pattern does not ask for, and return the other deliveries."""
-        pattern = str(self._opening.topic.pattern)
-        name = part.tp.topic
-        copies = {one.offset for one in deliveries if is_unasked_copy(pattern, name, one.headers, re.fullmatch)}
+    def _without_copies(self, partition: OwnedPartition, deliveries: list[KafkaDelivery]) -> list[KafkaDelivery]:
+        """Settle the dead letters and retries that the pattern does not name, and return the other deliveries."""
+        pattern = str(self._joiner.topic.pattern)
+        name = partition.tp.topic
+        copies = {
+            delivery.offset for delivery in deliveries if is_unasked_copy(pattern, name, delivery.headers, re.fullmatch)
+        }
         if not copies:
             return deliveries
 
-        if name not in self._with_copies:
-            self._with_copies.add(name)
+        if name not in self._topics_with_copies:
+            self._topics_with_copies.add(name)
             level = logging.INFO if name.endswith((".dead", ".retry")) else logging.WARNING
             text = "%r passes over the dead letters and retries in %r; to read them, name that topic in the pattern"
             log.log(level, text, self._subscription, name)
-        part.mark.resolve_all(sorted(copies))
-        return [one for one in deliveries if one.offset not in copies]
+        partition.watermark.resolve_all(sorted(copies))
+        return [delivery for delivery in deliveries if delivery.offset not in copies]
 
-    def _deliveries(self, tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
-        """Return what ``getmany`` returns instead of records. While the gate is shut, the partition may be unknown."""
-        part = self.group.parts.get(tp)
-        return [*records] if part is None else self._make(part, records)
+    def _to_deliveries(self, tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
+        """Return what ``getmany`` returns instead of records. During a rebalance, the partition may be unknown."""
+        partition = self.group.partitions.get(tp)
+        return [*records] if partition is None else self._make_deliveries(partition, records)
 
-    async def _out_of_range(self, error: KafkaError) -> None:
+    async def _handle_out_of_range(self, error: KafkaError) -> None:
         """Decide where to continue if the next offset does not exist, and log it."""
-        if not self.group.gate or not error.args or not isinstance(error.args[0], dict | Collection):
+        if not self.group.is_assigned or not error.args or not isinstance(error.args[0], dict | Collection):
             await asyncio.sleep(0.05)  # before the first seek, or while the partition moves
             return
-        for tp in [tp for tp in self.group.parts if tp in error.args[0]]:
-            await self._jump(tp)
+        for tp in [tp for tp in self.group.partitions if tp in error.args[0]]:
+            await self._move_into_range(tp)
 
-    async def _go_back(self, part: OwnedPartition, lost: int) -> None:
-        """Continue at the first lost offset, or at an unfinished message before it; see `epochs`."""
-        while part.bound or part.asked:  # noqa: ASYNC110 - a late commit would undo ours; rarely, and for a moment
+    async def _restart_at_lost(self, partition: OwnedPartition, first_lost: int) -> None:
+        """Continue at the first lost offset, or at an unfinished message before it; see `FetchGuard`."""
+        while partition.is_in_transaction or partition.commits_in_flight:  # noqa: ASYNC110 - a late commit would undo ours; rarely, and for a moment
             await asyncio.sleep(0.01)
-        if not (part.live and self.group.gate):
+        if not (partition.is_live and self.group.is_assigned):
             return  # the next fetch notices it again
         text = "%r: the server has lost offsets %d to %d of %s-%d; reading the records that have these offsets now"
-        log.error(text, self._subscription, lost, part.trail.end - 1, *part.tp)
-        self.group.restart(part.tp, min(lost, part.mark.position))
-        self.group.parts[part.tp].continue_from(part, lost)
-        self.jumps += 1
+        log.error(text, self._subscription, first_lost, partition.last_batch.end - 1, *partition.tp)
+        self.group.restart(partition.tp, min(first_lost, partition.watermark.position))
+        self.group.partitions[partition.tp].continue_from(partition, first_lost)
+        self.jump_count += 1
 
-    async def _jump(self, tp: TopicPartition) -> None:
-        if (part := self.group.parts.get(tp)) is not None and part.trail.lost is not None:
-            await self._go_back(part, part.trail.lost)
+    async def _move_into_range(self, tp: TopicPartition) -> None:
+        """Move a partition whose next offset does not exist: records were lost or deleted, or the topic
+        was recreated.
+        """
+        if (partition := self.group.partitions.get(tp)) is not None and partition.last_batch.first_lost is not None:
+            await self._restart_at_lost(partition, partition.last_batch.first_lost)
             return
-        first = (await self._opening.cluster.earliest([tp]))[tp]
-        last = (await self._opening.cluster.latest([tp]))[tp]
-        part = self.group.parts.get(tp)
-        if part is None or not self.group.gate:
+        earliest = (await self._joiner.cluster.earliest_offsets([tp]))[tp]
+        latest = (await self._joiner.cluster.latest_offsets([tp]))[tp]
+        partition = self.group.partitions.get(tp)
+        if partition is None or not self.group.is_assigned:
             return
-        if part.mark.end < first:  # records were deleted before they were read
-            log.error("%r: offsets %d to %d of %s-%d are gone", self._subscription, part.mark.end, first - 1, *tp)
-            part.mark.skip(first)
-            self.group.consumer.seek(tp, first)
-        elif part.mark.end > last:  # the topic was recreated, or the leader lost its last records
-            goes_on = self._opening.topic.truncated == "end"
-            what = "reading on from there" if goes_on else "reading it again"
-            log.error("%r: %s-%d ends at %d, before %d; %s", self._subscription, *tp, last, part.mark.end, what)
-            self.group.restart(tp, last if goes_on else first)
-        self.jumps += 1
+        if partition.watermark.end < earliest:  # records were deleted before they were read
+            log.error(
+                "%r: offsets %d to %d of %s-%d are gone", self._subscription, partition.watermark.end, earliest - 1, *tp
+            )
+            partition.watermark.skip(earliest)
+            self.group.consumer.seek(tp, earliest)
+        elif partition.watermark.end > latest:  # the topic was recreated, or the leader lost its last records
+            continues_at_end = self._joiner.topic.truncated == "end"
+            consequence = "reading on from there" if continues_at_end else "reading it again"
+            log.error(
+                "%r: %s-%d ends at %d, before %d; %s",
+                self._subscription,
+                *tp,
+                latest,
+                partition.watermark.end,
+                consequence,
+            )
+            self.group.restart(tp, latest if continues_at_end else earliest)
+        self.jump_count += 1
 
     # -- settling
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`. A settlement is durable with the next commit."""
+        """Resolve the offsets of these deliveries, after publishing their retries. This is durable with the next
+        commit.
+
+        Return an error for each delivery that was already settled or whose partition is lost.
+        """
         self._require_open()
-        odd = False
-        last = None
+        has_other_than_ack = False
+        last_partition = None
         offsets: dict[OwnedPartition, list[int]] = {}
         for settlement in settlements:
             if settlement.outcome is not ACK:
-                odd = True
+                has_other_than_ack = True
             delivery: KafkaDelivery = settlement.delivery  # type: ignore[assignment]
-            if delivery.part is not last:
-                last = delivery.part
-                note = offsets.setdefault(last, []).append
-            note(delivery.offset)
-        if odd:
-            await self._retries.write(settlements)
+            if delivery.owned_partition is not last_partition:
+                last_partition = delivery.owned_partition
+                add_offset = offsets.setdefault(last_partition, []).append
+            add_offset(delivery.offset)
+        if has_other_than_ack:
+            await self._retry_writer.write(settlements)
         errors: list[SettleError] = []
-        for part, some in offsets.items():
-            if part.notes.by_offset:
-                part.notes.forget(some)
+        for partition, settled in offsets.items():
+            if partition.attempts.by_offset:
+                partition.attempts.forget(settled)
                 self.group.committer.progress.set()
-            if wrong := part.mark.resolve_all(some) if part.live else some:
-                found = {d.offset: d for s in settlements if (d := s.delivery).part is part}  # type: ignore[attr-defined]
-                errors += [self._not_ours(found[offset]) for offset in wrong]
-        self.group.committer.note_resolved(len(settlements))
+            if unresolved := partition.watermark.resolve_all(settled) if partition.is_live else settled:
+                by_offset = {
+                    delivery.offset: delivery  # type: ignore[attr-defined]
+                    for settlement in settlements
+                    if (delivery := settlement.delivery).owned_partition is partition  # type: ignore[attr-defined]
+                }
+                errors += [self._settle_error(by_offset[offset]) for offset in unresolved]
+        self.group.committer.record_settled(len(settlements))
         return errors
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """See `Source.note_attempt`. The next commit stores it."""
+        """Record a delivery's attempt and its retry delay. The next commit stores them."""
         assert isinstance(delivery, KafkaDelivery)
-        pause = self._subscription.pump.pause_left(delivery)
-        delivery.part.notes.note(delivery.offset, delivery.attempt, State.WAITING, pause, delivery.last_error)
-        self.group.committer.note_resolved(1)
+        delay = self._subscription.pump.pause_left(delivery)
+        delivery.owned_partition.attempts.record_attempt(
+            delivery.offset, delivery.attempt, AttemptState.WAITING, delay, delivery.last_error
+        )
+        self.group.committer.record_settled(1)
 
     async def commit_finished(self) -> None:
-        """See `Source.commit_finished`."""
-        self._recovery.note_standing_aside()
-        await self.group.committer.flush(asyncio.get_running_loop().time() + self._opening.settings.commit_timeout)
+        """Commit what is settled now, within `commit_timeout`; see `Source.commit_finished`."""
+        self._recovery.withdraw_announcements()
+        await self.group.committer.flush(asyncio.get_running_loop().time() + self._joiner.settings.commit_timeout)
 
     def can_retry(self, delivery: Delivery) -> bool:
-        """See `Source.can_retry`."""
-        return self._retries.can_retry(delivery)
+        """Return whether a copy of the delivery fits into the retry topic."""
+        return self._retry_writer.can_retry(delivery)
 
-    def _not_ours(self, delivery: Delivery) -> SettleError:
+    def _settle_error(self, delivery: Delivery) -> SettleError:
         assert isinstance(delivery, KafkaDelivery)
-        if delivery.part.live:
+        if delivery.owned_partition.is_live:
             return StaleDelivery(delivery, "settled already")
-        where = f"{delivery.part.tp.topic}-{delivery.part.tp.partition}"
+        where = f"{delivery.owned_partition.tp.topic}-{delivery.owned_partition.tp.partition}"
         return PartitionRevoked(delivery, f"partition {where} was taken away before it was settled")
 
     def transaction(self, deliveries: Sequence[Delivery]) -> KafkaTransaction:
-        """See `Source.transaction`. The `connection` of the transaction is the partition's transactional producer."""
+        """Return the transaction for these deliveries. Its `connection` is the partition's transactional producer."""
         self._require_open()
-        transactions = self._opening.transactions
+        transactions = self._joiner.transactions
         if transactions is None:
             raise Unsupported(f"{self._subscription!r}: it was not opened with transactional=True")
-        return KafkaTransaction(self, transactions, [d for d in deliveries if isinstance(d, KafkaDelivery)])
+        return KafkaTransaction(
+            self, transactions, [delivery for delivery in deliveries if isinstance(delivery, KafkaDelivery)]
+        )
 
     def holds_back(self, delivery: Delivery) -> bool:
-        """See `Source.holds_back`."""
+        """Return whether a queued delivery keeps finished later messages from being committed."""
         return holds_back(delivery)
 
     # -- seek
 
     async def seek(self, to: Position) -> None:
-        """See `Source.seek`. Moves the partitions of the topic that this process has. Messages in the retry topic
-        stay."""
+        """Move the partitions of the topic that this process has. Messages in the retry topic stay."""
         self._require_open()
-        if (mistake := self._opening.topic.seek_mistake(to)) is not None:
+        if (mistake := self._joiner.topic.seek_mistake(to)) is not None:
             raise ValueError(f"{self._subscription!r}: seek({to!r}): {mistake}")
-        group = self.group
-        rebalances = group.rebalances
-        group.check_still(rebalances)
-        ours = [tp for tp in group.parts if tp.topic != self._opening.retry_name]
-        if isinstance(to, Mapping) and (strange := sorted(set(to) - {tp.partition for tp in ours})):
-            raise ValueError(f"{self._subscription!r}: partitions {strange} are not this process's")
-        await group.move(await self._opening.offsets_of(to, ours), rebalances)
+        membership = self.group
+        rebalances = membership.rebalance_count
+        membership.check_not_rebalanced(rebalances)
+        owned = [tp for tp in membership.partitions if tp.topic != self._joiner.retry_topic_name]
+        if isinstance(to, Mapping) and (not_owned := sorted(set(to) - {tp.partition for tp in owned})):
+            raise ValueError(f"{self._subscription!r}: partitions {not_owned} are not this process's")
+        await membership.seek(await self._joiner.offsets_of(to, owned), rebalances)
 
     # -- closing
 
     async def flush(self, deadline: float) -> None:
-        """See `Source.flush`."""
+        """Commit until everything is accepted, or the deadline has passed."""
         self._require_open()
         await self.group.committer.flush(deadline)
 
     async def stop(self) -> None:
-        """See `Source.stop`."""
-        if self._stage is _Stage.RUNNING:
-            self._stage = _Stage.STOPPED
+        """Stop fetching, and interrupt a fetch that waits. Settlements are still accepted."""
+        if self._stage is _SourceStage.RUNNING:
+            self._stage = _SourceStage.STOPPED
         if hasattr(self, "group"):  # otherwise the first opening failed
-            self.group.opened.set()
-            await self._end_fetch()
+            self.group.assigned_event.set()
+            await self._interrupt_fetch()
 
-    async def _end_fetch(self) -> None:
+    async def _interrupt_fetch(self) -> None:
         """Interrupt a `getmany` that waits for records or for a rebalance."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + 2 * POLL
-        while self._fetching and loop.time() < end:
+        deadline = loop.time() + 2 * POLL_SECONDS
+        while self._is_fetching and loop.time() < deadline:
             self.group.consumer.interrupt()  # repeated, because a call may be about to start
             await asyncio.sleep(0.01)
 
     def _require_open(self) -> None:
-        if self._stage is _Stage.CLOSED:
+        if self._stage is _SourceStage.CLOSED:
             raise BrokerClosed("this subscription to Kafka was closed")
 
     async def close(self) -> None:
-        """See `Source.close`. Leaves the group, so other members get the unsettled messages at once."""
+        """Leave the group, so that other members get the unsettled messages at once."""
         if self.closed:
             return
         await self.stop()
-        self._stage = _Stage.CLOSED
+        self._stage = _SourceStage.CLOSED
         await self._leave()
 
     async def _leave(self) -> None:
         """Close the consumer and give up all partitions."""
-        group: Membership | None = getattr(self, "group", None)
-        if group is None or group.closed:
+        membership: Membership | None = getattr(self, "group", None)
+        if membership is None or membership.closed:
             return
-        group.begin_leaving()
-        await group.chores.close()
+        membership.start_leaving()
+        await membership.background_tasks.close()
         await self._recovery.close()
-        if not group.rebalancing:  # otherwise it has signed off already
-            await group.committer.sign_off(SIGN_OFF)
-        group.drop_all()
-        self._ahead.queue.clear()
-        self._waiting.clear()
-        await group.consumer.end(CLOSE)
-        await group.tasks.close()
-        if self._opening.transactions is not None:  # last, because a rebalance that is under way may start producers
-            await self._opening.transactions.close()
+        if not membership.is_rebalancing:  # otherwise the revocation has committed already
+            await membership.committer.commit_before_leaving(LAST_COMMIT_SECONDS)
+        membership.drop_all()
+        self._read_ahead.queue.clear()
+        self._waiting_retries.clear()
+        await membership.consumer.leave_and_close(LEAVE_GROUP_SECONDS)
+        await membership.tasks.close()
+        if self._joiner.transactions is not None:  # last, because a rebalance that is under way may start producers
+            await self._joiner.transactions.close()
 
     def health(self) -> Health:
-        """See `Source.health`."""
+        """Return the source's health: a failure, damaged partitions, or else what the monitor has found."""
         try:
             self._require_open()
             self.group.check()
         except BrokerError as error:
             return Health.of_error(error)
-        if problem := self._damaged.problem(self.group.parts):
+        if problem := self._damaged.describe_problem(self.group.partitions):
             return Health(False, problem, "blocked")
-        return self.watch.health()
+        return self.monitor.health()
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`. After a crash, messages wait for those that are being handled with care."""
+        """Return tokens for messages that are due but not delivered; see `Source.due_messages`.
+
+        After a crash, messages may rightly wait for those that are being handled in careful mode.
+        """
         pump = self._subscription.pump
-        if not self.group.gate or (self._held_up and (pump.at_work() or pump.held[0])):
+        if not self.group.is_assigned or (self._is_blocked_by_recovery and (pump.at_work() or pump.held[0])):
             return ()
-        read = self._ahead.first_live() or self._waiting.first_due(time.time())
-        if read is not None:
-            return [id(read)]
-        return await self.watch.unread()
+        buffered = self._read_ahead.first_live() or self._waiting_retries.first_due(time.time())
+        if buffered is not None:
+            return [id(buffered)]
+        return await self.monitor.unread_positions()
 
     def partitions(self) -> list[PartitionStatus]:
         """Return the state of this source's partitions. Does no I/O. Call it in the source's event loop."""
         self._require_open()
-        return [self.watch.status(part) for part in self.group.parts.values()]
+        return [self.monitor.status(partition) for partition in self.group.partitions.values()]
 
     def gauges(self) -> Mapping[str, float]:
-        """See `Source.gauges`."""
-        parts = list(self.group.parts.values())
-        return {"lag": self.watch.lag(), "open": sum(part.mark.open for part in parts), "partitions": len(parts)}
+        """Return the lag, the number of open messages and the number of partitions, for metrics."""
+        partitions = list(self.group.partitions.values())
+        return {
+            "lag": self.monitor.lag(),
+            "open": sum(partition.watermark.open for partition in partitions),
+            "partitions": len(partitions),
+        }

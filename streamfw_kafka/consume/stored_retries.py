@@ -1,4 +1,8 @@
-"""The waiting retries of a consumer group: those that its commits name, and the copies in its retry topic."""
+"""Reads the waiting retries of a consumer group from the server, for administration.
+
+A retry with a short delay waits in its own partition, and the group's commit names it. One with a long delay is a copy
+in the group's retry topic.
+"""
 
 from __future__ import annotations
 
@@ -14,94 +18,112 @@ from streamfw_kafka.admin.group_status import read_status
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.topic import topic_of
 
-from .partition import KafkaDelivery, OwnedPartition, maker_of
+from .partition import KafkaDelivery, OwnedPartition, delivery_factory
 from .retry_topic import restore_copy
 
-_WINDOW: Final = 50_000  # records of each partition of the retry topic that are looked at
-_Parts: TypeAlias = dict[TopicPartition, OwnedPartition]
+_WINDOW_OFFSETS: Final = 50_000  # records of each partition of the retry topic that are read
+_Partitions: TypeAlias = dict[TopicPartition, OwnedPartition]
 _Spans: TypeAlias = dict[TopicPartition, tuple[int, int]]  # the first offset, and the one after the last
 
 
 async def read_retries(
     cluster: Cluster, subscription: Subscription, limit: int, *, with_due: bool = False
 ) -> list[RetryingMessage]:
-    """See `Retrying.retries`. `with_due`: also return the messages of the retry topic that are due and that no member
-    has taken, such as requeued letters. Raises `BrokerError`."""
+    """Return up to `limit` messages of the group that wait for a retry. Raises `BrokerError`.
+
+    With `with_due`, also return the messages of the retry topic that are due and that no member has fetched, such as
+    requeued dead letters.
+    """
     name = subscription.name
     group = subscription.group
-    retry_name = topic_of(subscription).retry_name(group) or f"{name}.{group}.retry"
-    parts = await _as_committed(cluster, group, (name, retry_name))
-    copies = {tp: part for tp, part in parts.items() if tp.topic == retry_name}
-    spans = _spans_of_pauses(parts, limit)
-    if copies:
-        spans |= await _spans_of_copies(cluster, copies)
+    retry_topic = topic_of(subscription).retry_name(group) or f"{name}.{group}.retry"
+    partitions = await _partitions_as_committed(cluster, group, (name, retry_topic))
+    retry_partitions = {tp: partition for tp, partition in partitions.items() if tp.topic == retry_topic}
+    spans = _spans_of_delayed(partitions, limit)
+    if retry_partitions:
+        spans |= await _spans_of_copies(cluster, retry_partitions)
 
-    found: list[RetryingMessage] = []
+    retries: list[RetryingMessage] = []
     if not spans:
-        return found
-    taken_to = await _taken_to(cluster, group) if with_due and copies else {}
-    make = maker_of(subscription.ordered_by, bundled=False)
+        return retries
+    fetched_to = await _fetched_to(cluster, group) if with_due and retry_partitions else {}
+    make_deliveries = delivery_factory(subscription.ordered_by, bundled=False)
     async with reading(cluster.nodes, spans) as reader:
-        while len(found) < limit and (records := await reader.some()):
+        while len(retries) < limit and (records := await reader.next_records()):
             for record in records:
-                (one,) = make(parts[TopicPartition(record.topic, record.partition)], [record])
-                is_copy = record.topic == retry_name
-                keep_due = with_due and is_copy and one.offset >= taken_to.get(one.part.tp, 0)
-                found += _if_waiting(one, subscription, is_copy, keep_due)
-    return found[:limit]
+                (delivery,) = make_deliveries(partitions[TopicPartition(record.topic, record.partition)], [record])
+                is_copy = record.topic == retry_topic
+                keep_due = with_due and is_copy and delivery.offset >= fetched_to.get(delivery.owned_partition.tp, 0)
+                retries += _as_retry_if_waiting(delivery, subscription, is_copy, keep_due)
+    return retries[:limit]
 
 
-async def _as_committed(cluster: Cluster, group: str, topics: tuple[str, ...]) -> _Parts:
+async def _partitions_as_committed(cluster: Cluster, group: str, topics: tuple[str, ...]) -> _Partitions:
     """Return the partitions of these topics as the group's next member would take them over."""
     commits = await cluster.committed_with_text(group) if group else {}
-    parts = {}
+    partitions = {}
     for tp, (offset, text) in commits.items():
         if tp.topic in topics:
-            parts[tp] = OwnedPartition(tp, offset, offset, 0, text)
-    return parts
+            partitions[tp] = OwnedPartition(tp, offset, offset, 0, text)
+    return partitions
 
 
-def _spans_of_pauses(parts: _Parts, limit: int) -> _Spans:
-    """Return where each partition has its first `limit` messages that pause in their place."""
+def _spans_of_delayed(partitions: _Partitions, limit: int) -> _Spans:
+    """Return where each partition has its first `limit` messages that wait for a retry without a copy."""
     if limit <= 0:
         return {}
     spans = {}
-    for tp, part in parts.items():
-        paused = [offset for offset in part.notes.by_offset if part.notes.pause_left(offset)][:limit]
-        if paused:
-            spans[tp] = paused[0], paused[-1] + 1
+    for tp, partition in partitions.items():
+        delayed = [offset for offset in partition.attempts.by_offset if partition.attempts.delay_left(offset)][:limit]
+        if delayed:
+            spans[tp] = delayed[0], delayed[-1] + 1
     return spans
 
 
-async def _spans_of_copies(cluster: Cluster, parts: _Parts) -> _Spans:
+async def _spans_of_copies(cluster: Cluster, partitions: _Partitions) -> _Spans:
     """Return where the partitions of a retry topic have their first uncommitted records."""
     spans = {}
-    for tp, end in (await cluster.latest(list(parts))).items():
-        first = parts[tp].start
-        if first < end:
-            spans[tp] = first, min(end, first + _WINDOW)
+    for tp, end in (await cluster.latest_offsets(list(partitions))).items():
+        start = partitions[tp].start
+        if start < end:
+            spans[tp] = start, min(end, start + _WINDOW_OFFSETS)
     return spans
 
 
-async def _taken_to(cluster: Cluster, group: str) -> dict[TopicPartition, int]:
+async def _fetched_to(cluster: Cluster, group: str) -> dict[TopicPartition, int]:
     """Return how far the members of a group had read their partitions at their last commits."""
     (status,) = await read_status(cluster, [group])
-    owned = [one for one in status.partitions if one.member is not None]
-    return {TopicPartition(one.topic, one.partition): one.read_to or 0 for one in owned}
+    owned = [partition for partition in status.partitions if partition.member is not None]
+    return {TopicPartition(partition.topic, partition.partition): partition.read_to or 0 for partition in owned}
 
 
-def _if_waiting(one: KafkaDelivery, subscription: Subscription, is_copy: bool, keep_due: bool) -> list[RetryingMessage]:
-    part = one.part
+def _as_retry_if_waiting(
+    delivery: KafkaDelivery, subscription: Subscription, is_copy: bool, keep_due: bool
+) -> list[RetryingMessage]:
+    """Return a list with the delivery as a `RetryingMessage`, or an empty one if it does not wait.
+
+    `is_copy`: it comes from the retry topic. `keep_due`: return it even if it is due.
+    """
+    partition = delivery.owned_partition
     now = time.time()
-    due = restore_copy(one, subscription.name) / 1000 if is_copy else 0.0
-    part.restore_attempts([one])
-    if part.was_finished(one.offset) or not (keep_due or part.notes.is_delayed(one.offset, due)):
+    due_at = restore_copy(delivery, subscription.name) / 1000 if is_copy else 0.0
+    partition.restore_attempts([delivery])
+    if partition.was_finished(delivery.offset) or not (
+        keep_due or partition.attempts.is_delayed(delivery.offset, due_at)
+    ):
         return []
-    pause = part.notes.pause_left(one.offset)
-    holds_key = bool(pause) and one.lane is not None and subscription.retries_hold_key
+    delay = partition.attempts.delay_left(delivery.offset)
+    holds_key = bool(delay) and delivery.lane is not None and subscription.retries_hold_key
     message = RetryingMessage(
-        name=one.name, body=one.body, message_id=one.message_id, key=one.key, attempt=one.attempt,
-        timestamp=one.timestamp, raw_headers=one.headers, error=one.last_error, due=max(due, now + pause),
+        name=delivery.name,
+        body=delivery.body,
+        message_id=delivery.message_id,
+        key=delivery.key,
+        attempt=delivery.attempt,
+        timestamp=delivery.timestamp,
+        raw_headers=delivery.headers,
+        error=delivery.last_error,
+        due=max(due_at, now + delay),
         holds_key=holds_key,
-    )  # fmt: skip
+    )
     return [message]

@@ -12,11 +12,11 @@ Theory of operation
 
     After a failure the producer is replaced. Starting a new one fences all older ones, even that of a rightful owner if
     this process is the one that was removed from the group. So the first step is to read the committed offset. If it is
-    not the one that we left, another process owns the partition now. The same check tells what became of a commit
-    without an answer.
+    not the one that we left, another process owns the partition now. The same check shows what became of a commit
+    without a response.
 
-The server answers a commit before the group's offset is visible. So committed offsets are always requested as stable
-ones. Otherwise, after a rebalance at that moment, we would read the old offset and handle the unit again.
+The server responds to a commit before the group's offset is visible. So committed offsets are always requested as
+stable ones. Otherwise, after a rebalance at that moment, we would read the old offset and handle the unit again.
 
 If a transaction and an ordinary commit set the same offset, the server keeps the one that arrived last, and the offsets
 of a transaction arrive before it ends. So nothing else is committed for a partition while its transaction is
@@ -54,29 +54,28 @@ from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import too_late
 from streamfw.util.conversions import exact_text
 from streamfw_kafka.admin.cluster import Cluster
-from streamfw_kafka.errors import response_error, translated
-from streamfw_kafka.protocol.clients import throttled, use_links
-from streamfw_kafka.protocol.finished import TEXTS
-from streamfw_kafka.protocol.link import quota_text
+from streamfw_kafka.errors import response_error, translate_error
+from streamfw_kafka.protocol.clients import longest_throttle, use_links
+from streamfw_kafka.protocol.finished import TEXT_LENGTH_LIMITS
+from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.records import KEY_HASHES
 from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProducerIdRequest
-from streamfw_kafka.publish.publisher import kind_of, record_of
+from streamfw_kafka.publish.publisher import publish_error_type, record_of
 from streamfw_kafka.settings import Settings, client_arguments
 
 from .membership import Membership
 from .partition import UNKNOWN, KafkaDelivery, OwnedPartition
-from .undoing import CALLS, UndoingProducer
+from .undoing import CURRENT_CALLS, UndoingProducer
 
 log = logging.getLogger("streamfw.kafka")
 
-START = 15.0  # seconds to start a producer; the server may have to end an older transaction first
-EARLIER = 60.0  # seconds to wait for earlier messages, such as dead letters that are being published
-OVERHEAD = 64 * 1024  # bytes of a record for key and headers
-CLOSE = 2.0
-# Coordinator type; CONCURRENT_TRANSACTIONS: an older transaction is being ended.
-_TRANSACTIONS = 1
-_CONCURRENT = 51
-_LASTS = 60_000  # milliseconds
+START_TIMEOUT_SECONDS = 15.0  # to start a producer; the server may have to end an older transaction first
+EARLIER_MESSAGES_TIMEOUT_SECONDS = 60.0  # such as for dead letters that are being published
+RECORD_OVERHEAD_BYTES = 64 * 1024  # for key and headers
+STOP_TIMEOUT_SECONDS = 2.0
+_TRANSACTION_COORDINATOR = 1  # a coordinator type of FindCoordinator
+_CONCURRENT_TRANSACTIONS = 51  # an error code: an older transaction is being ended
+_TRANSACTION_TIMEOUT_MS = 60_000
 
 
 class GroupSource(Protocol):
@@ -88,13 +87,13 @@ class GroupSource(Protocol):
         """See `Source.settle`."""
 
 
-def id_of(prefix: str, tp: TopicPartition) -> str:
+def transactional_id_of(prefix: str, tp: TopicPartition) -> str:
     """Return the transactional id of a partition's producer. Topic names cannot contain "/", so ids are unique. (With
     "-", group "a" with topic "b-c" and group "a-b" with topic "c" had the same id, and fenced each other.)"""
     return f"{prefix}/{tp.topic}/{tp.partition}"
 
 
-class Transactions:
+class TransactionalProducers:
     """The transactional producers of one source. `prefix` is the beginning of their ids."""
 
     def __init__(self, owner: Connection, settings: Settings, cluster: Cluster, group: str, prefix: str) -> None:
@@ -104,7 +103,7 @@ class Transactions:
         self._settings = settings
         self._prefix = prefix
         self._producers: dict[TopicPartition, UndoingProducer] = {}
-        self._ending = cluster.tasks.child()
+        self._stopping_tasks = cluster.tasks.child()
 
     async def fence(self, assigned: Collection[TopicPartition]) -> None:
         """Start producers for exactly these partitions, and so fence their former owners."""
@@ -113,36 +112,37 @@ class Transactions:
         missing = [tp for tp in assigned if tp not in self._producers]
         starts = self.cluster.tasks.child()
         try:
-            await asyncio.gather(*(starts.call("starting a producer", self._start(tp)) for tp in missing))
+            await asyncio.gather(*(starts.call("starting a producer", self._start_producer(tp)) for tp in missing))
         finally:
             await starts.close()  # a late start would fence the partition's next owner
 
-    async def _start(self, tp: TopicPartition) -> UndoingProducer:
+    async def _start_producer(self, tp: TopicPartition) -> UndoingProducer:
+        """Start a new producer for a partition, which fences all earlier ones and ends their transaction."""
         settings = self._settings
-        what = f"starting the transactions of {tp.topic}-{tp.partition}"
-        former = f"{self._prefix}-{tp.topic}-{tp.partition}"
+        action = f"starting the transactions of {tp.topic}-{tp.partition}"
+        legacy_id = f"{self._prefix}-{tp.topic}-{tp.partition}"
         try:
-            async with asyncio.timeout(START):
-                await self.cluster.patiently(what, lambda: self._fence_former(former, what))
+            async with asyncio.timeout(START_TIMEOUT_SECONDS):
+                await self.cluster.with_backoff(action, lambda: self._fence_legacy_id(legacy_id, action))
         except TimeoutError as error:
-            raise self.cluster.nodes.late(what) from error
+            raise self.cluster.nodes.timeout_error(action) from error
         producer = UndoingProducer(
-            transactional_id=id_of(self._prefix, tp),
+            transactional_id=transactional_id_of(self._prefix, tp),
             compression_type=None if settings.compression == "none" else settings.compression,
-            max_request_size=settings.max_body + OVERHEAD,
+            max_request_size=settings.max_body + RECORD_OVERHEAD_BYTES,
             partitioner=self._partition_of,
             **client_arguments(settings),
         )
         use_links(producer.client, self.cluster.nodes)
-        producer.client.add_topic(tp.topic)  # a client without any topic asks for all of them
+        producer.client.add_topic(tp.topic)  # a client without any topic requests all of them
         try:
-            async with asyncio.timeout(START):
+            async with asyncio.timeout(START_TIMEOUT_SECONDS):
                 await producer.start()
         except (KafkaError, OSError, TimeoutError) as error:
-            self._end(producer)
-            raise translated(error, what) from error
+            self._stop_in_background(producer)
+            raise translate_error(error, action) from error
         except BaseException:
-            self._end(producer)
+            self._stop_in_background(producer)
             raise
         self.discard(tp)  # discard a producer that was being started; it is fenced now
         self._producers[tp] = producer
@@ -151,82 +151,87 @@ class Transactions:
     def _partition_of(self, key: bytes | None, partitions: Sequence[int], available: Sequence[int]) -> int:
         if key is None:
             return random.choice(available or partitions)
-        hashed, mask = KEY_HASHES[self._settings.partitioner]
-        return (hashed(key) & mask) % len(partitions)
+        hash_key, mask = KEY_HASHES[self._settings.partitioner]
+        return (hash_key(key) & mask) % len(partitions)
 
-    async def _fence_former(self, former: str, what: str) -> None:
+    async def _fence_legacy_id(self, legacy_id: str, action: str) -> None:
         """Fence a former owner that uses the transactional id of streamfw 0.1, and end its transaction."""
         nodes = self.cluster.nodes
         while True:
-            answer = await nodes.ask(FindCoordinatorRequest(former, _TRANSACTIONS), what)
-            if not answer.error_code:
-                request = InitProducerIdRequest(former, _LASTS)
-                answer = await nodes.ask(request, what, node=answer.coordinator_id)
-            if not answer.error_code:
+            response = await nodes.send_request(FindCoordinatorRequest(legacy_id, _TRANSACTION_COORDINATOR), action)
+            if not response.error_code:
+                request = InitProducerIdRequest(legacy_id, _TRANSACTION_TIMEOUT_MS)
+                response = await nodes.send_request(request, action, node=response.coordinator_id)
+            if not response.error_code:
                 return
-            error = response_error(answer.error_code)
-            if not error.retriable and answer.error_code != _CONCURRENT:
-                log.debug("%s: %r could not be fenced: %s", what, former, error)
+            error = response_error(response.error_code)
+            if not error.retriable and response.error_code != _CONCURRENT_TRANSACTIONS:
+                log.debug("%s: %r could not be fenced: %s", action, legacy_id, error)
                 return  # we must not use that id, so none of our processes did
             await asyncio.sleep(0.02)
 
-    async def producer(self, source: GroupSource, part: OwnedPartition) -> UndoingProducer:
+    async def producer_for(self, source: GroupSource, partition: OwnedPartition) -> UndoingProducer:
         """Return the producer of a partition. After a failure, start a new one if the partition is still ours."""
-        producer = self._producers.get(part.tp)
+        producer = self._producers.get(partition.tp)
         if producer is None or producer._sender.sender_task.done():
-            self.discard(part.tp)
-            producer = await self._start(part.tp)
-            left = part.committed
-            if not part.is_still_ours(await self.committed(source, part), left):
-                self.discard(part.tp)
-                raise BrokerUnavailable(f"{part!r}: somebody else has committed; it is not ours any more")
-            part.unsure = UNKNOWN
+            self.discard(partition.tp)
+            producer = await self._start_producer(partition.tp)
+            committed_before = partition.committed
+            if not partition.is_still_owned(await self.committed_offset(source, partition), committed_before):
+                self.discard(partition.tp)
+                raise BrokerUnavailable(f"{partition!r}: somebody else has committed; it is not ours any more")
+            partition.offset_in_doubt = UNKNOWN
         return producer
 
-    async def committed(self, source: GroupSource, part: OwnedPartition) -> int:
-        """Return the committed offset. Call it after the producer has started, because then nobody else can change
-        it."""
-        found = await source.group.consumer.committed_offsets([part.tp], stable=True)
-        return found[part.tp][0] if part.tp in found else UNKNOWN
+    async def committed_offset(self, source: GroupSource, partition: OwnedPartition) -> int:
+        """Return the committed offset.
+
+        Call it after the producer has started, because then no other process can change it.
+        """
+        commits = await source.group.consumer.committed_offsets([partition.tp], stable=True)
+        return commits[partition.tp][0] if partition.tp in commits else UNKNOWN
 
     def discard(self, tp: TopicPartition) -> None:
         """Stop using a producer. The server ends its transaction when the next producer starts."""
         producer = self._producers.pop(tp, None)
         if producer is not None:
-            self._end(producer)
+            self._stop_in_background(producer)
 
-    def _end(self, producer: AIOKafkaProducer) -> None:
-        self._ending.spawn("stopping a producer", _stopped(producer))
+    def _stop_in_background(self, producer: AIOKafkaProducer) -> None:
+        self._stopping_tasks.spawn("stopping a producer", _stop_producer(producer))
 
     async def close(self) -> None:
         """Stop all producers. Call it when no more can be started."""
         for tp in list(self._producers):
             self.discard(tp)
-        await self._ending.wait(2 * CLOSE)
+        await self._stopping_tasks.wait(2 * STOP_TIMEOUT_SECONDS)
 
     # -- publishing
 
     async def publish(self, producer: AIOKafkaProducer, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Return one answer per message, within `publish_timeout`, when all are acknowledged. The messages become
-        visible with the commit."""
+        """Return an error or None per message, within `publish_timeout`, when all are acknowledged.
+
+        The messages become visible with the commit.
+        """
         deadline = asyncio.get_running_loop().time() + self._settings.publish_timeout
-        sent = [await self._sent(producer, message, deadline) for message in messages]
+        pending = [await self._send(producer, message, deadline) for message in messages]
         return [
-            await self._acknowledged(producer, answer, message, deadline)
-            if isinstance(answer, asyncio.Future)
-            else answer
-            for answer, message in zip(sent, messages, strict=True)
+            await self._wait_for_ack(producer, result, message, deadline)
+            if isinstance(result, asyncio.Future)
+            else result
+            for result, message in zip(pending, messages, strict=True)
         ]
 
-    async def _sent(
+    async def _send(
         self, producer: AIOKafkaProducer, message: Outgoing, deadline: float
     ) -> PublishError | asyncio.Future[Any]:
+        """Give a message to the producer. Return the future of its acknowledgement, or the error."""
         topic = exact_text(message.name)  # aiokafka would send the `str` of an enum's member
-        about = {"name": message.name, "message_id": message.message_id}
+        error_fields = {"name": message.name, "message_id": message.message_id}
         try:
-            key, value, headers = record_of(message, self._settings, moves=False)
+            key, value, headers = record_of(message, self._settings, exempts_stored=False)
             async with asyncio.timeout_at(deadline):
-                await self.cluster.patiently("publishing", lambda: self.cluster.ensure(topic, message.kept))
+                await self.cluster.with_backoff("publishing", lambda: self.cluster.ensure_topic(topic, message.kept))
                 future: asyncio.Future[Any] = await producer.send(topic, value, key=key, headers=headers)
         except IllegalOperation:  # the commit has begun
             return cast(PublishError, too_late([message])[0])
@@ -236,14 +241,14 @@ class Transactions:
         except PublishError as error:
             return error.with_traceback(None)
         except BrokerError as error:
-            failure = kind_of(error)(str(error), **about)
+            failure = publish_error_type(error)(str(error), **error_fields)
             failure.__cause__ = error.with_traceback(None)
             return failure
         except (KafkaError, TimeoutError) as error:
-            return self._refused(producer, message, error)
+            return self._publish_error(producer, message, error)
         return future
 
-    async def _acknowledged(
+    async def _wait_for_ack(
         self, producer: AIOKafkaProducer, future: asyncio.Future[Any], message: Outgoing, deadline: float
     ) -> PublishError | None:
         try:
@@ -251,16 +256,20 @@ class Transactions:
                 await future
         except (KafkaError, TimeoutError) as error:
             # The transaction cannot be committed after this, so consumers will not see the record.
-            return self._refused(producer, message, error)
+            return self._publish_error(producer, message, error)
         return None
 
-    def _refused(self, producer: AIOKafkaProducer, message: Outgoing, error: Exception) -> PublishError:
-        what = f"publishing to {message.name!r}"
-        said = str(translated(error, what))
+    def _publish_error(self, producer: AIOKafkaProducer, message: Outgoing, error: Exception) -> PublishError:
+        action = f"publishing to {message.name!r}"
+        text = str(translate_error(error, action))
         if isinstance(error, TimeoutError):
-            pause = throttled(producer.client)
-            said = f"Kafka: {what}: {quota_text(pause)}" if pause else str(self.cluster.nodes.late(what))
-        refused = Unavailable(said, name=message.name, message_id=message.message_id)
+            throttle_seconds = longest_throttle(producer.client)
+            text = (
+                f"Kafka: {action}: {describe_throttle(throttle_seconds)}"
+                if throttle_seconds
+                else str(self.cluster.nodes.timeout_error(action))
+            )
+        refused = Unavailable(text, name=message.name, message_id=message.message_id)
         refused.__cause__ = error.with_traceback(None)
         return refused
 
@@ -273,9 +282,9 @@ def _is_outage(cause: BaseException | None) -> bool:
     return isinstance(cause, TimeoutError | BrokerUnavailable)
 
 
-async def _stopped(producer: AIOKafkaProducer) -> None:
+async def _stop_producer(producer: AIOKafkaProducer) -> None:
     try:
-        async with asyncio.timeout(CLOSE):
+        async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
             await producer.stop()
     except Exception as error:  # the producer was given up anyway
         log.debug("a transactional producer did not stop: %r", error)
@@ -303,194 +312,225 @@ class KafkaTransaction(UnitOfWork):
     _is_of_database = False
     connection: UndoingProducer
 
-    def __init__(self, source: GroupSource, transactions: Transactions, deliveries: Sequence[KafkaDelivery]) -> None:
+    def __init__(
+        self, source: GroupSource, transactions: TransactionalProducers, deliveries: Sequence[KafkaDelivery]
+    ) -> None:
         self._source = source
         self._transactions = transactions
         self._deliveries = deliveries
-        self._part = deliveries[0].part
-        self._open = False
+        self._partition = deliveries[0].owned_partition
+        self._is_open = False
         # Whether the server refused a record.
-        self._refused = False
-        self._unanswered = False
+        self._has_refused_record = False
+        self._has_unanswered_record = False  # a publish has timed out, so the transaction must not commit
         self._outage: str | None = None  # why a publish did not reach the server
-        self._not_undone: str | None = None  # why a failed call could not be undone
+        self._undo_failure: str | None = None  # why a failed call could not be undone
         self.watch = StatementWatch()
 
     def belongs_to(self, connection: object) -> bool:
-        """See `UnitOfWork.belongs_to`."""
+        """Return whether this is the broker connection whose publishes join the transaction."""
         return connection is self._transactions.owner
 
     async def __aenter__(self) -> KafkaTransaction:
         """Begin the transaction. Raises `PartitionRevoked`, or `BrokerError` if the producer cannot be started."""
-        self._still_ours()
+        self._check_still_owned()
         try:
-            self.connection = await self._transactions.producer(self._source, self._part)
+            self.connection = await self._transactions.producer_for(self._source, self._partition)
             await self.connection.begin_transaction()
         except (KafkaError, IllegalOperation, AssertionError) as error:
-            raise self._broken(error, "beginning a transaction") from error
+            raise self._break_off(error, "beginning a transaction") from error
         except BrokerUnavailable as error:
-            self._still_ours()
+            self._check_still_owned()
             self._source.group.fail(error, "")  # joining the group again shows who owns the partition
             raise
-        self.connection.forget()  # a task may have sent a record during the last abort
-        self._open = True
+        self.connection.forget_sends()  # a task may have sent a record during the last abort
+        self._is_open = True
         return self
 
-    def _still_ours(self) -> None:
-        if not self._part.live:
+    def _check_still_owned(self) -> None:
+        """Mark the deliveries as lost and raise `PartitionRevoked` if the partition has moved."""
+        if not self._partition.is_live:
             for delivery in self._deliveries:
                 delivery.lost = True
-            where = f"{self._part.tp.topic}-{self._part.tp.partition}"
+            where = f"{self._partition.tp.topic}-{self._partition.tp.partition}"
             raise PartitionRevoked(self._deliveries[0], f"partition {where} was taken away from its transaction")
 
-    def _broken(self, error: BaseException, what: str) -> BrokerError:
+    def _break_off(self, error: BaseException, action: str) -> BrokerError:
         """Discard the producer, and return the error to raise."""
-        self._open = False
-        self._transactions.discard(self._part.tp)
-        self._still_ours()
+        self._is_open = False
+        self._transactions.discard(self._partition.tp)
+        self._check_still_owned()
         if isinstance(error, ProducerFenced):
-            return BrokerUnavailable(f"{self._part!r}: {what}: the server has ended it (was it open for too long?)")
-        return translated(error, what) if isinstance(error, KafkaError) else BrokerUnavailable(f"{what}: {error!r}")
+            return BrokerUnavailable(
+                f"{self._partition!r}: {action}: the server has ended it (was it open for too long?)"
+            )
+        return (
+            translate_error(error, action)
+            if isinstance(error, KafkaError)
+            else BrokerUnavailable(f"{action}: {error!r}")
+        )
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `UnitOfWork.publish`."""
-        if not self._open:
+        """Publish within the transaction, and return an error or None per message.
+
+        Failures are recorded for `finish`.
+        """
+        if not self._is_open:
             return too_late(messages)
-        answers = await self._transactions.publish(self.connection, messages)
-        causes = [answer.__cause__ for answer in answers if answer is not None]
-        self._refused = self._refused or any(isinstance(cause, KafkaError | TimeoutError) for cause in causes)
-        self._unanswered = self._unanswered or any(isinstance(cause, TimeoutError) for cause in causes)
-        for answer in answers:
-            if answer is not None and _is_outage(answer.__cause__):
-                self._outage = str(answer)
-        return answers
+        results = await self._transactions.publish(self.connection, messages)
+        causes = [result.__cause__ for result in results if result is not None]
+        self._has_refused_record = self._has_refused_record or any(
+            isinstance(cause, KafkaError | TimeoutError) for cause in causes
+        )
+        self._has_unanswered_record = self._has_unanswered_record or any(
+            isinstance(cause, TimeoutError) for cause in causes
+        )
+        for result in results:
+            if result is not None and _is_outage(result.__cause__):
+                self._outage = str(result)
+        return results
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
-        """Take a savepoint for a middleware's call, or undo that call; see `undoing`."""
+        """Take a savepoint for a middleware's call, or undo that call; see `UndoingProducer`.
+
+        The core sends these two commands as SQL, and Kafka emulates them.
+        """
         command, _, call = sql.rpartition(" ")
         if command == "savepoint":
             await self.join()
-            CALLS.set((*CALLS.get(), call))
+            CURRENT_CALLS.set((*CURRENT_CALLS.get(), call))
         elif command == "rollback to savepoint":
             await self._undo(call)
         else:
             await super().execute(sql, values)
 
     def _end_call(self) -> None:
-        CALLS.set(CALLS.get()[:-1])
+        CURRENT_CALLS.set(CURRENT_CALLS.get()[:-1])
 
     async def _undo(self, call: str) -> None:
-        """A failure is kept for `finish`, because the middleware might swallow it."""
-        if self._refused:  # an abort would wait for the refused record
-            self._not_undone = "a failed call cannot be undone after a record that the server has not accepted"
-        if self._not_undone is not None or not self._open:
+        """Undo the publishes of a call. A failure is kept for `finish`, because the middleware might swallow it."""
+        if self._has_refused_record:  # an abort would wait for the refused record
+            self._undo_failure = "a failed call cannot be undone after a record that the server has not accepted"
+        if self._undo_failure is not None or not self._is_open:
             return
         try:
             async with asyncio.timeout(self._transactions.cluster.nodes.settings.publish_timeout):
                 await self.connection.undo(call)
         except BaseException as error:
-            self._not_undone = f"undoing a failed call: {error!r}"
-            self._outage = self._not_undone
+            self._undo_failure = f"undoing a failed call: {error!r}"
+            self._outage = self._undo_failure
             if not isinstance(error, Exception):
                 raise
 
     async def finish(self, outcome: Outcome) -> None:
-        """See `UnitOfWork.finish`. Raises `PartitionRevoked`, or `BrokerError` if nothing was committed."""
+        """Commit the records with the offset after an `Ack`. For another outcome, abort and settle without a
+        transaction.
+
+        Raises `PartitionRevoked`, or `BrokerError` if nothing was committed.
+        """
         if not isinstance(outcome, Ack):
             await self._abort()
             errors = await self._source.settle([Settlement(delivery, outcome) for delivery in self._deliveries])
             if errors:
                 raise errors[0]
             return
-        if self._not_undone is not None:
-            raise self._broken(BrokerUnavailable(self._not_undone), "committing a transaction")
-        if self._unanswered:
-            raise self._broken(TimeoutError("it was not answered in time"), "committing a transaction with a record")
-        part = self._part
+        if self._undo_failure is not None:
+            raise self._break_off(BrokerUnavailable(self._undo_failure), "committing a transaction")
+        if self._has_unanswered_record:
+            raise self._break_off(TimeoutError("it was not answered in time"), "committing a transaction with a record")
+        partition = self._partition
         position = self._deliveries[-1].offset + 1
         await self._wait_for_earlier(position)
-        part.bound = True
+        partition.is_in_transaction = True
         try:
-            while part.asked:  # noqa: ASYNC110 - rarely, for a moment, and nobody else wants to know
+            while partition.commits_in_flight:  # noqa: ASYNC110 - rarely, for a moment, and nobody else wants to know
                 await asyncio.sleep(0.001)
-            await self._commit(part, position)
+            await self._commit(partition, position)
         finally:
-            part.bound = False
+            partition.is_in_transaction = False
 
-    async def _commit(self, part: OwnedPartition, position: int) -> None:
-        self._still_ours()
-        part.unsure = position
+    async def _commit(self, partition: OwnedPartition, position: int) -> None:
+        self._check_still_owned()
+        partition.offset_in_doubt = position
         try:
             # A refused text would break the transaction, so it stays within the smaller of the known limits.
-            facts = part.facts(len(self._deliveries), position, min(self._source.group.committer.limits.room, TEXTS[1]))
-            offsets = {part.tp: OffsetAndMetadata(position, facts)}
+            text = partition.commit_text(
+                len(self._deliveries),
+                position,
+                min(self._source.group.committer.limits.max_text_length, TEXT_LENGTH_LIMITS[1]),
+            )
+            offsets = {partition.tp: OffsetAndMetadata(position, text)}
             await self.connection.send_offsets_to_transaction(offsets, self._transactions.group)
             await self.connection.commit_transaction()
         except (KafkaError, IllegalOperation, AssertionError) as error:
             if not await self._was_committed(error, position):
-                part.unsure = UNKNOWN
-                raise self._broken(error, "committing a transaction") from error
-        self._open = False
-        self._let_go_refused()
-        part.committed = max(part.committed, position)
-        part.sent = part.committed
+                partition.offset_in_doubt = UNKNOWN
+                raise self._break_off(error, "committing a transaction") from error
+        self._is_open = False
+        self._discard_if_refused()
+        partition.committed = max(partition.committed, position)
+        partition.highest_sent = partition.committed
         for delivery in self._deliveries:
-            part.mark.resolve(delivery.offset)
-        part.notes.forget(delivery.offset for delivery in self._deliveries)
+            partition.watermark.resolve(delivery.offset)
+        partition.attempts.forget(delivery.offset for delivery in self._deliveries)
         self._source.group.committer.progress.set()
 
     async def _wait_for_earlier(self, position: int) -> None:
         """Wait for earlier messages that are not part of this unit, for example dead letters that are being published.
         Committing an offset behind them would lose them."""
-        mark = self._part.mark
-        mine = len(self._deliveries)
-        deadline = asyncio.get_running_loop().time() + EARLIER
-        while self._part.live and mark.open_below(position) > mine:
+        watermark = self._partition.watermark
+        own_count = len(self._deliveries)
+        deadline = asyncio.get_running_loop().time() + EARLIER_MESSAGES_TIMEOUT_SECONDS
+        while self._partition.is_live and watermark.open_below(position) > own_count:
             if asyncio.get_running_loop().time() > deadline:
                 await self._abort()
-                raise BrokerUnavailable(f"{self._part!r}: offset {mark.position} is not settled, and is before this")
+                raise BrokerUnavailable(
+                    f"{self._partition!r}: offset {watermark.position} is not settled, and is before this"
+                )
             await asyncio.sleep(0.005)
 
     async def _was_committed(self, error: BaseException, position: int) -> bool:
-        """Return whether a commit without an answer took effect. Starting a new producer ends the transaction either
-        way, and then the committed offset tells."""
-        self._transactions.discard(self._part.tp)
+        """Return whether a commit without a response took effect.
+
+        Starting a new producer ends the transaction either way, and then the committed offset shows which.
+        """
+        self._transactions.discard(self._partition.tp)
         if isinstance(error, IllegalOperation | AssertionError):
             return False  # the commit was never requested
-        self._still_ours()
-        await self._transactions._start(self._part.tp)
-        left = self._part.committed
-        committed = await self._transactions.committed(self._source, self._part)
-        if committed != position and not self._part.is_still_ours(committed, left):
-            self._transactions.discard(self._part.tp)
+        self._check_still_owned()
+        await self._transactions._start_producer(self._partition.tp)
+        committed_before = self._partition.committed
+        committed = await self._transactions.committed_offset(self._source, self._partition)
+        if committed != position and not self._partition.is_still_owned(committed, committed_before):
+            self._transactions.discard(self._partition.tp)
         return committed == position
 
-    def _let_go_refused(self) -> None:
+    def _discard_if_refused(self) -> None:
         """Discard the producer if the server refused a record. aiokafka leaves a gap in the sequence numbers, and the
         server would accept nothing more. The next producer ends the transaction."""
-        if self._refused:
-            self._transactions.discard(self._part.tp)
+        if self._has_refused_record:
+            self._transactions.discard(self._partition.tp)
 
     async def _abort(self) -> None:
-        if not self._open:
+        if not self._is_open:
             return
-        self._open = False
-        if self._refused:
-            self._let_go_refused()  # an abort would wait for the refused record
+        self._is_open = False
+        if self._has_refused_record:
+            self._discard_if_refused()  # an abort would wait for the refused record
             return
         try:
             await self.connection.abort_transaction()
         except (KafkaError, IllegalOperation, AssertionError):
-            self._transactions.discard(self._part.tp)
+            self._transactions.discard(self._partition.tp)
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Abort, unless `finish` was called. Raises `BrokerUnavailable` if the handler failed after an outage, so that
         the runtime counts a broken transaction and no attempt."""
-        self.connection.forget()
-        if self._open and self._outage is not None and isinstance(error, Exception):
-            self._open = False
-            self._transactions.discard(self._part.tp)
+        self.connection.forget_sends()
+        if self._is_open and self._outage is not None and isinstance(error, Exception):
+            self._is_open = False
+            self._transactions.discard(self._partition.tp)
             raise BrokerUnavailable(self._outage) from error
         await self._abort()

@@ -15,44 +15,46 @@ from typing import Any, NamedTuple, NoReturn
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import IllegalOperation
 
-CALLS: ContextVar[tuple[str, ...]] = ContextVar("streamfw_kafka_calls", default=())
+CURRENT_CALLS: ContextVar[tuple[str, ...]] = ContextVar("streamfw_kafka_calls", default=())
 """Names the calls of ``call_next`` in which the current code runs."""
 
 
-class _Send(NamedTuple):
+class _RecordedSend(NamedTuple):
+    """A send of the current transaction: the calls in which it was made, and a function that makes it again."""
+
     calls: tuple[str, ...]
     repeat: Callable[[], Awaitable[asyncio.Future[object]]]
 
 
 class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
-    """A transactional producer. Call `forget` after each transaction."""
+    """A transactional producer. Call `forget_sends` after each transaction."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._sends: list[_Send] = []
-        self._undone: set[str] = set()
-        self._turn = asyncio.Lock()
+        self._sends: list[_RecordedSend] = []
+        self._undone_calls: set[str] = set()
+        self._send_lock = asyncio.Lock()
 
     async def send(self, *arguments: Any, **options: Any) -> asyncio.Future[object]:
-        """See `AIOKafkaProducer.send`."""
+        """Send a record and remember it. Raises `IllegalOperation` in a task of a call that was undone."""
         send = partial(super().send, *arguments, **options)
-        async with self._turn:
-            if not self._undone.isdisjoint(CALLS.get()):
+        async with self._send_lock:
+            if not self._undone_calls.isdisjoint(CURRENT_CALLS.get()):
                 raise IllegalOperation("the call that started this task has failed")
-            answer: asyncio.Future[object] = await send()
-            self._sends.append(_Send(CALLS.get(), send))
-        return answer
+            ack: asyncio.Future[object] = await send()
+            self._sends.append(_RecordedSend(CURRENT_CALLS.get(), send))
+        return ack
 
     async def send_batch(self, *arguments: Any, **options: Any) -> Any:
-        """See `AIOKafkaProducer.send_batch`."""
-        async with self._turn:
-            self._sends.append(_Send(CALLS.get(), _refuse_batch))
+        """Send a batch. It cannot be repeated, so a later `undo` fails unless it also removes this batch."""
+        async with self._send_lock:
+            self._sends.append(_RecordedSend(CURRENT_CALLS.get(), _refuse_batch))
             return await super().send_batch(*arguments, **options)
 
     async def undo(self, call: str) -> None:
         """Continue without the records of this call. After an error, the transaction must not commit."""
-        async with self._turn:
-            self._undone.add(call)
+        async with self._send_lock:
+            self._undone_calls.add(call)
             kept = [send for send in self._sends if call not in send.calls]
             if len(kept) == len(self._sends):
                 return
@@ -61,10 +63,10 @@ class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  #
             await self.begin_transaction()
             await asyncio.gather(*[await send.repeat() for send in kept])
 
-    def forget(self) -> None:
+    def forget_sends(self) -> None:
         """Free the records."""
         self._sends.clear()
-        self._undone.clear()
+        self._undone_calls.clear()
 
 
 def _refuse_batch() -> NoReturn:

@@ -1,4 +1,5 @@
-"""The names of `requests` for aiokafka 0.12, which has a class for each version of a request and chooses none.
+"""The request classes for aiokafka 0.12. `requests.py` takes them from here if that version is installed. aiokafka 0.12
+has a class for each version of a request and chooses none, so `Request` chooses here, as later releases do.
 
 Only versions with the same fields are offered. Kafka 2.4 and 4 both have one of each. Delete this module when 0.12 is
 no longer supported.
@@ -15,7 +16,7 @@ from aiokafka.protocol import admin, commit, coordination, fetch, group, metadat
 from aiokafka.protocol.api import Request as RequestStruct  # noqa: F401 - for `requests`
 
 _OLDEST_SERVER: Final = (2, 4, 0)
-_PRODUCE: Final = 0  # an API key
+_PRODUCE_API_KEY: Final = 0
 
 
 class Request:
@@ -47,8 +48,10 @@ class Request:
         raise NotImplementedError(f"aiokafka has none of the versions {oldest} to {newest} of {name}")
 
 
-def _request(structs: Sequence[Any], before: Sequence[object] = (), after: Sequence[object] = ()) -> type[Request]:
-    """Return a request whose fields are its arguments, with some fixed ones around them."""
+def _request_class(
+    structs: Sequence[Any], before: Sequence[object] = (), after: Sequence[object] = ()
+) -> type[Request]:
+    """Return a request class for these versions. Its fields are `before`, the constructor's arguments, and `after`."""
 
     def build(self: Request, struct: Any) -> Any:
         return struct(*before, *self._fields, *after)
@@ -57,21 +60,21 @@ def _request(structs: Sequence[Any], before: Sequence[object] = (), after: Seque
     return type(name, (Request.__class_getitem__(structs),), {"build": build})
 
 
-CreateTopicsRequest = _request(admin.CreateTopicsRequest[1:4])
-DeleteGroupsRequest = _request(admin.DeleteGroupsRequest[:2])
-DeleteRecordsRequest = _request(admin.DeleteRecordsRequest[:2])
-DescribeConfigsRequest = _request(admin.DescribeConfigsRequest[1:3], after=[False])  # no synonyms
-DescribeGroupsRequest = _request(admin.DescribeGroupsRequest[:3])
-FetchRequest = _request([fetch.FetchRequest_v4], before=[-1])  # not from a replica
-FindCoordinatorRequest = _request([coordination.FindCoordinatorRequest_v1])
-InitProducerIdRequest = _request([transaction.InitProducerIdRequest_v0])
-LeaveGroupRequest = _request(group.LeaveGroupRequest[:2])
-ListGroupsRequest = _request(admin.ListGroupsRequest[:2])
-OffsetCommitRequest = _request(commit.OffsetCommitRequest[2:4])
-OffsetFetchRequest = _request(commit.OffsetFetchRequest[2:4])
-OffsetRequest = _request(offset.OffsetRequest[2:4])
-SaslAuthenticateRequest = _request(admin.SaslAuthenticateRequest[:2])
-SaslHandShakeRequest = _request(admin.SaslHandShakeRequest[:2])
+CreateTopicsRequest = _request_class(admin.CreateTopicsRequest[1:4])
+DeleteGroupsRequest = _request_class(admin.DeleteGroupsRequest[:2])
+DeleteRecordsRequest = _request_class(admin.DeleteRecordsRequest[:2])
+DescribeConfigsRequest = _request_class(admin.DescribeConfigsRequest[1:3], after=[False])  # no synonyms
+DescribeGroupsRequest = _request_class(admin.DescribeGroupsRequest[:3])
+FetchRequest = _request_class([fetch.FetchRequest_v4], before=[-1])  # not from a replica
+FindCoordinatorRequest = _request_class([coordination.FindCoordinatorRequest_v1])
+InitProducerIdRequest = _request_class([transaction.InitProducerIdRequest_v0])
+LeaveGroupRequest = _request_class(group.LeaveGroupRequest[:2])
+ListGroupsRequest = _request_class(admin.ListGroupsRequest[:2])
+OffsetCommitRequest = _request_class(commit.OffsetCommitRequest[2:4])
+OffsetFetchRequest = _request_class(commit.OffsetFetchRequest[2:4])
+OffsetRequest = _request_class(offset.OffsetRequest[2:4])
+SaslAuthenticateRequest = _request_class(admin.SaslAuthenticateRequest[:2])
+SaslHandShakeRequest = _request_class(admin.SaslHandShakeRequest[:2])
 
 
 class MetadataRequest(Request[metadata.MetadataRequest[4:6]]):  # type: ignore[misc]  # the base is computed
@@ -89,7 +92,7 @@ class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc
 
 
 class Connection(AIOKafkaConnection):  # type: ignore[misc]  # aiokafka has no types
-    """A connection that asks its node for the versions, and also sends a `Request`."""
+    """A connection that queries its node for the versions, and also sends a `Request`."""
 
     def __init__(self, *arguments: object, **options: object) -> None:
         super().__init__(*arguments, version_hint=_OLDEST_SERVER, **options)
@@ -109,7 +112,7 @@ def adapt(client: Any) -> None:
     send = client.send
 
     def send_adapted(node: int, request: Any, **options: object) -> object:
-        if request.API_KEY == _PRODUCE:
+        if request.API_KEY == _PRODUCE_API_KEY:
             request = ProduceRequest(request.transactional_id, request.required_acks, request.timeout, request.topics)
         return send(node, request, **options)
 
@@ -118,7 +121,7 @@ def adapt(client: Any) -> None:
 
 
 def protocols_of(join: Any) -> list[tuple[str, bytes]]:
-    """See `requests`."""
+    """Return the list of assignors that a JoinGroup request offers. Changes to the list change the request."""
     protocols = list(join.group_protocols)
     join.group_protocols = protocols
     return protocols

@@ -1,4 +1,4 @@
-"""Divides the partitions of a group among its members."""
+"""The assignor that divides the partitions of a group among its members. The group's leader runs it."""
 
 from __future__ import annotations
 
@@ -13,22 +13,29 @@ from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, Cons
 class RetryAwareAssignor(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]
     """Balances retry topics apart from the others. Otherwise a member may get only partitions that are mostly idle."""
 
-    retry_name: str | None = None
+    retry_name: str | None = None  # the subscriber's retry topic; `fresh_assignor` sets it on a subclass
 
     @classmethod
     def assign(cls, cluster: Any, members: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the assignment of each member id.
+
+        Runs the sticky assignor once for retry topics, and once for the others.
+        """
         topics = {topic for member in members.values() for topic in member.subscription}
-        retries = {topic for topic in topics if topic == cls.retry_name or topic.endswith(".retry")}
-        found: dict[str, list[Any]] = {name: [] for name in members}
-        for some in filter(None, (topics - retries, retries)):
+        retry_topics = {topic for topic in topics if topic == cls.retry_name or topic.endswith(".retry")}
+        partitions_by_member: dict[str, list[Any]] = {member_id: [] for member_id in members}
+        for topic_set in filter(None, (topics - retry_topics, retry_topics)):
             readers = {
-                name: ConsumerProtocolMemberMetadata(member.version, wanted, member.user_data)
-                for name, member in members.items()
-                if (wanted := [topic for topic in member.subscription if topic in some])
+                member_id: ConsumerProtocolMemberMetadata(member.version, subscribed, member.user_data)
+                for member_id, member in members.items()
+                if (subscribed := [topic for topic in member.subscription if topic in topic_set])
             }
-            view: Any = SimpleNamespace(topics=some.copy, partitions_for_topic=cluster.partitions_for_topic)
-            for name, given in super().assign(view, readers).items():
-                found[name] += given.assignment
+            cluster_view: Any = SimpleNamespace(
+                topics=topic_set.copy, partitions_for_topic=cluster.partitions_for_topic
+            )
+            for name, assigned in super().assign(cluster_view, readers).items():
+                partitions_by_member[name] += assigned.assignment
         return {
-            name: ConsumerProtocolMemberAssignment(cls.version, sorted(given), b"") for name, given in found.items()
+            member_id: ConsumerProtocolMemberAssignment(cls.version, sorted(partitions), b"")
+            for member_id, partitions in partitions_by_member.items()
         }

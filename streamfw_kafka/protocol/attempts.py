@@ -1,5 +1,7 @@
 """The attempts of a partition's unfinished messages, stored in the text beside its committed offset.
 
+A `AttemptNote` is the history of one message. `AttemptNotes` has those of a partition, and writes them as these words:
+
     v=2 at=5090 held=9f2c41d0 care=1 tried=eJyLjjbQMdQx0DGIjQUAEDgCtg== pause=17982836167:eJyLNjMwMIwFAAVFAYA=
 
 - ``v``: the version of the format. Version 1 had none of these words, and its readers skip them. Words of an unknown
@@ -7,15 +9,15 @@
 - ``at``: the committed offset. The words do not count if a tool has moved the offset and kept the text.
 - ``held``: names the source that may be handling messages. It is removed when the partition is given up in good order.
   So a new owner that finds it knows of a crash.
-- ``care``: the messages from before a crash are not all finished yet; see `recovery`.
+- ``care``: the messages from before a crash are not all finished yet; see `consume/crash_recovery.py`.
 - ``tried``: rows of JSON, compressed and in Base64. Each has the distance to the previous offset, the used attempts,
-  the crashes during its handler, and its `State`.
-- ``pause``: the time of the last failure, and for each row how much later its retry is due (0: no pause). The unit is a
-  tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
-- ``errors``: the last errors of the first rows, if there is room.
+  the crashes during its handler, and its `AttemptState`.
+- ``pause``: the time of the last failure, and for each row how much later its retry is due (0: no delay). The unit is a
+  tick, a tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
+- ``errors``: the last errors of the first rows, if they fit.
 
-Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole pause. If
-the text has no room for exact times, they are rounded up, so that many are equal. Then notes are left out.
+Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole delay. If
+the text is too short for exact times, they are rounded up, so that many are equal. Then notes are left out.
 
 There is no I/O here.
 """
@@ -36,92 +38,99 @@ from streamfw.brokerkit.suspects import ALONE, SURVIVED
 
 from .finished import inflated
 
-VERSION: Final = 2
-GUILTY: Final = 6
-"""The stored crashes of a message that has died alone. One less: it stays alone for longer next time."""
-_MOST_NOTES: Final = 10_000
-_ROOM: Final = 1280  # characters
-_TICKS: Final = 10  # per second
-_LONGEST: Final = 1e12  # seconds of a pause
-_PRECISIONS: Final = (62, 7, 4)  # bits of a pause: exact, and up to 1/64 or 1/8 longer
+FORMAT_VERSION: Final = 2
+GUILTY_CRASH_COUNT: Final = 6
+"""The crash count that is stored for a message whose process died while it ran solo.
+
+One less means that it has survived a solo run, and stays solo for longer next time.
+"""
+_MAX_NOTES: Final = 10_000
+_MAX_NOTES_LENGTH: Final = 1280  # characters
+_TICKS_PER_SECOND: Final = 10
+_MAX_DELAY_SECONDS: Final = 1e12
+_DELAY_PRECISIONS: Final = (62, 7, 4)  # bits of a delay: exact, and up to 1/64 or 1/8 longer
 
 T = TypeVar("T")
 
 
-class State(IntEnum):
-    """The known activity of a message."""
+class AttemptState(IntEnum):
+    """What a message was doing at the last commit. `ALONE`: it ran solo, with no other handler in its process."""
 
     WAITING = 0
     RUNNING = 1
     ALONE = 2
 
 
-class Note(NamedTuple):
-    """The history of one message. `due`: the end of its pause, in ticks since 1970."""
+class AttemptNote(NamedTuple):
+    """The history of one message. `used`: its used attempts. `due`: the end of its retry delay, in ticks since 1970."""
 
     used: int = 0
     crashes: int = 0
-    state: State = State.WAITING
+    state: AttemptState = AttemptState.WAITING
     due: int = 0
     error: str = ""
 
-    def after_crash(self) -> Note:
+    def after_crash(self) -> AttemptNote:
         """Return the note as it is after the death of its process."""
-        if self.state is State.ALONE:
+        if self.state is AttemptState.ALONE:
             # The first crash named no message. Now it is known whose attempt that was.
-            return Note(self.used + (2 if self.crashes < GUILTY else 1), GUILTY)
-        if self.state is State.RUNNING:
-            return Note(self.used + 1, min(self.crashes + 1, GUILTY - 1))
+            return AttemptNote(self.used + (2 if self.crashes < GUILTY_CRASH_COUNT else 1), GUILTY_CRASH_COUNT)
+        if self.state is AttemptState.RUNNING:
+            return AttemptNote(self.used + 1, min(self.crashes + 1, GUILTY_CRASH_COUNT - 1))
         return self
 
     @property
     def recovered(self) -> int:
         """The evidence for `streamfw.brokerkit.suspects`. Messages are named only after a crash, which counts too."""
-        if self.crashes >= GUILTY - 1:
-            return ALONE if self.crashes >= GUILTY else SURVIVED
+        if self.crashes >= GUILTY_CRASH_COUNT - 1:
+            return ALONE if self.crashes >= GUILTY_CRASH_COUNT else SURVIVED
         return self.crashes + 1 if self.crashes else 0
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
-_ROWS: Final = msgspec.json.Decoder(list[tuple[_Count, _Count, _Count, State]])
-_ERRORS: Final = msgspec.json.Decoder(list[str])
-_PAUSES: Final = msgspec.json.Decoder(list[_Count])
+_ROWS_DECODER: Final = msgspec.json.Decoder(list[tuple[_Count, _Count, _Count, AttemptState]])
+_ERRORS_DECODER: Final = msgspec.json.Decoder(list[str])
+_DELAYS_DECODER: Final = msgspec.json.Decoder(list[_Count])
 
 
 class AttemptNotes:
-    """The notes of one owned partition, from the `text` that was committed with `offset`.
+    """The notes of one owned partition, at first from the `text` that was committed with `offset`.
 
+    - `by_offset`: the note of each unfinished message that has one.
     - `holder`: the name of this source. Empty if its attempts have no limit, because crashes need no count then.
-    - `armed`: a crash would be noticed, so messages may be delivered.
-    - `careful`: see ``care``. `until`: the end of the partition after the crash, once it is known.
+    - `is_claimed`: commits have the word ``held``.
+    - `is_armed`: a commit has that word, so a crash would be noticed and messages may be delivered.
+    - `is_careful`: see ``care``. `careful_until`: the end of the partition after the crash, once it is known.
     - `suspects`: offsets that ran during a crash and have not been delivered since.
-    - `changes` counts changes that need a commit, and `stored` is its value at the last commit.
+    - `changes` counts changes that need a commit, and `committed_changes` is its value at the last commit.
     """
 
     def __init__(self, text: str, offset: int, holder: str) -> None:
         words = dict(word.partition("=")[::2] for word in text.split())
-        if words.get("v") != str(VERSION) or words.get("at") != str(offset):
+        if words.get("v") != str(FORMAT_VERSION) or words.get("at") != str(offset):
             words = {}
         crashed = words.get("held", holder) != holder
-        notes, self._failed_at = _notes_in(words, offset)
+        notes, self._failed_at = _parse_notes(words, offset)  # the time of the last failure is in ticks since 1970
         self.by_offset = {
-            at: note.after_crash() if crashed else Note(note.used, note.crashes, due=note.due, error=note.error)
-            for at, note in notes.items()
+            noted_offset: note.after_crash()
+            if crashed
+            else AttemptNote(note.used, note.crashes, due=note.due, error=note.error)
+            for noted_offset, note in notes.items()
         }
-        self._written: tuple[object, str] = None, ""
+        self._cached_words: tuple[object, str] = None, ""  # the state that they were computed for, and the words
         self.holder = holder
-        self.held = bool(holder)
-        self.armed = not holder
-        self.careful = self.held and (crashed or "care" in words)
-        self.until: int | None = None
-        self.suspects = {at for at, note in self.by_offset.items() if note.crashes and holder}
-        self.changes = int(self.held)
-        self.stored = 0
+        self.is_claimed = bool(holder)
+        self.is_armed = not holder
+        self.is_careful = self.is_claimed and (crashed or "care" in words)
+        self.careful_until: int | None = None
+        self.suspects = {noted_offset for noted_offset, note in self.by_offset.items() if note.crashes and holder}
+        self.changes = int(self.is_claimed)
+        self.committed_changes = 0
 
-    def hold(self, held: bool) -> None:
-        """Say that handlers may run again, or that the partition is being given up."""
-        if self.holder and held != self.held:
-            self.held = held
+    def set_claimed(self, is_claimed: bool) -> None:
+        """Record that handlers may run again (True), or that the partition is being given up (False)."""
+        if self.holder and is_claimed != self.is_claimed:
+            self.is_claimed = is_claimed
             self.changes += 1
 
     def crashes(self, offset: int) -> int:
@@ -129,37 +138,45 @@ class AttemptNotes:
         return self.by_offset[offset].crashes if offset in self.by_offset else 0
 
     def recovered(self, offset: int) -> int:
-        """Return `Note.recovered` of a message."""
+        """Return `AttemptNote.recovered` of a message."""
         return self.by_offset[offset].recovered if offset in self.by_offset else 0
 
-    def survived(self, offset: int) -> None:
-        """Note that other handlers run beside a message that was alone."""
+    def record_survival(self, offset: int) -> None:
+        """Record that other handlers run again beside a message that ran solo."""
         note = self.by_offset.get(offset)
-        if note is not None and note.state is State.ALONE:
-            self.by_offset[offset] = Note(note.used, GUILTY - 1, State.RUNNING, note.due, note.error)
+        if note is not None and note.state is AttemptState.ALONE:
+            self.by_offset[offset] = AttemptNote(
+                note.used, GUILTY_CRASH_COUNT - 1, AttemptState.RUNNING, note.due, note.error
+            )
 
-    def end_of_pause(self, offset: int) -> float:
-        """Return when the retry of a message is due, in seconds since 1970. 0: it has had no pause."""
-        return self.by_offset[offset].due / _TICKS if offset in self.by_offset else 0.0
+    def retry_due_at(self, offset: int) -> float:
+        """Return when the retry of a message is due, in seconds since 1970. 0: it has had no delay."""
+        return self.by_offset[offset].due / _TICKS_PER_SECOND if offset in self.by_offset else 0.0
 
-    def pause_left(self, offset: int) -> float:
+    def delay_left(self, offset: int) -> float:
         """Return the seconds until the retry of a message is due."""
         note = self.by_offset.get(offset)
-        return max(0.0, note.due / _TICKS - time.time()) if note is not None and note.due else 0.0
+        return max(0.0, note.due / _TICKS_PER_SECOND - time.time()) if note is not None and note.due else 0.0
 
     def is_delayed(self, offset: int, not_before: float) -> bool:
-        """Return whether a message still waits: for its pause, or for the time in its header (seconds since 1970)."""
-        return not_before > time.time() or self.pause_left(offset) > 0
+        """Return whether a message still waits: for its retry delay, or for the time in its header (seconds since
+        1970).
+        """
+        return not_before > time.time() or self.delay_left(offset) > 0
 
-    def note(self, offset: int, attempt: int, state: State, pause: float = 0.0, error: str = "") -> None:
-        """Note the current attempt of a message, or its next one and the seconds until then."""
+    def record_attempt(
+        self, offset: int, attempt: int, state: AttemptState, delay: float = 0.0, error: str = ""
+    ) -> None:
+        """Record the current attempt of a message, or its next one and the seconds until then."""
         due = 0
-        if pause:
+        if delay:
             now = time.time()
-            self._failed_at = int(now * _TICKS)
-            due = math.ceil((now + min(pause, _LONGEST)) * _TICKS)
-        crashes = 0 if pause or error else self.crashes(offset)  # a handler that has failed has not killed
-        self.by_offset[offset] = Note(attempt - 1, crashes, state, due, error.encode("utf-8", "replace").decode())
+            self._failed_at = int(now * _TICKS_PER_SECOND)
+            due = math.ceil((now + min(delay, _MAX_DELAY_SECONDS)) * _TICKS_PER_SECOND)
+        crashes = 0 if delay or error else self.crashes(offset)  # a handler that has failed has not killed its process
+        self.by_offset[offset] = AttemptNote(
+            attempt - 1, crashes, state, due, error.encode("utf-8", "replace").decode()
+        )
         self.changes += 1
 
     def forget(self, offsets: Iterable[int]) -> None:
@@ -168,37 +185,46 @@ class AttemptNotes:
             self.by_offset.pop(offset, None)
             self.suspects.discard(offset)
 
-    def words(self, position: int, room: int = _ROOM) -> str:
-        """Return the words to commit with `position`. The notes among them take at most `room` characters."""
-        text = f"v={VERSION} at={position}"
-        if self.held:
+    def words(self, position: int, max_length: int = _MAX_NOTES_LENGTH) -> str:
+        """Return the words to commit with `position`. The notes among them take at most `max_length` characters."""
+        text = f"v={FORMAT_VERSION} at={position}"
+        if self.is_claimed:
             text += f" held={self.holder}"
-        if self.careful:
+        if self.is_careful:
             text += " care=1"
         if not self.by_offset:
             return text
-        version = position, self.changes, len(self.by_offset), room
-        if self._written[0] != version:
-            self._written = version, self._fitting_words(position, min(room, _ROOM))
-        return text + self._written[1]
+        cache_key = position, self.changes, len(self.by_offset), max_length
+        if self._cached_words[0] != cache_key:
+            self._cached_words = cache_key, self._fitting_words(position, min(max_length, _MAX_NOTES_LENGTH))
+        return text + self._cached_words[1]
 
-    def _fitting_words(self, position: int, room: int) -> str:
-        notes = [(at, note) for at, note in self.by_offset.items() if at >= position and any(note)]
-        notes.sort(key=lambda item: (-item[1].state, -item[1].crashes, item[0]))  # the last ones may have no room
-        del notes[_MOST_NOTES:]
+    def _fitting_words(self, position: int, max_length: int) -> str:
+        """Return the words with as many notes as fit.
+
+        Running messages and those with crashes are the last to be left out.
+        """
+        notes = [
+            (noted_offset, note)
+            for noted_offset, note in self.by_offset.items()
+            if noted_offset >= position and any(note)
+        ]
+        notes.sort(key=lambda item: (-item[1].state, -item[1].crashes, item[0]))  # the last ones may not fit
+        del notes[_MAX_NOTES:]
         while notes:
-            rising = sorted(notes)
-            tried = f" tried={_packed(_rows(rising, position))}"
-            for bits in _PRECISIONS:
-                pauses = [_rounded_pause(note.due, self._failed_at, bits) for _, note in rising]
-                words = f"{tried} pause={self._failed_at}:{_packed(pauses)}" if any(pauses) else tried
-                if len(words) <= room:
-                    return words + _errors_word([note.error for _, note in rising[:100]], room - len(words))
-            del notes[int(len(notes) * 0.95 * room / len(words)) :]
+            by_offset = sorted(notes)
+            tried = f" tried={_pack(_to_rows(by_offset, position))}"
+            for bits in _DELAY_PRECISIONS:
+                delays = [_rounded_delay(note.due, self._failed_at, bits) for _, note in by_offset]
+                words = f"{tried} pause={self._failed_at}:{_pack(delays)}" if any(delays) else tried
+                if len(words) <= max_length:
+                    return words + _errors_word([note.error for _, note in by_offset[:100]], max_length - len(words))
+            # Drop notes in proportion to the excess, and 5% more.
+            del notes[int(len(notes) * 0.95 * max_length / len(words)) :]
         return ""
 
 
-def _rows(notes: Iterable[tuple[int, Note]], previous: int) -> list[tuple[int, int, int, State]]:
+def _to_rows(notes: Iterable[tuple[int, AttemptNote]], previous: int) -> list[tuple[int, int, int, AttemptState]]:
     rows = []
     for offset, note in notes:
         rows.append((offset - previous, note.used, note.crashes, note.state))
@@ -206,47 +232,52 @@ def _rows(notes: Iterable[tuple[int, Note]], previous: int) -> list[tuple[int, i
     return rows
 
 
-def _rounded_pause(due: int, since: int, bits: int) -> int:
+def _rounded_delay(due: int, failed_at: int, bits: int) -> int:
     """Return the ticks until `due`. The time itself is rounded, so that the next owners do not add to it."""
-    if due <= since:
+    if due <= failed_at:
         return 0
-    step = 1 << max(0, (due - since).bit_length() - bits)
-    return -(-due // step) * step - since
+    step = 1 << max(0, (due - failed_at).bit_length() - bits)
+    return -(-due // step) * step - failed_at
 
 
-def _errors_word(errors: list[str], room: int) -> str:
+def _errors_word(errors: list[str], max_length: int) -> str:
+    """Return the word ``errors``, halving the list until it fits. Empty if nothing does."""
     while any(errors):
-        if len(word := f" errors={_packed(errors)}") <= room:
+        if len(word := f" errors={_pack(errors)}") <= max_length:
             return word
         del errors[len(errors) // 2 :]
     return ""
 
 
-def _packed(rows: Sequence[object]) -> str:
+def _pack(rows: Sequence[object]) -> str:
     return b64encode(zlib.compress(msgspec.json.encode(rows))).decode()
 
 
-def _unpacked(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
+def _unpack(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
     try:
-        return decoder.decode(inflated(text, 1000 * _ROOM))[:_MOST_NOTES]
+        return decoder.decode(inflated(text, 1000 * _MAX_NOTES_LENGTH))[:_MAX_NOTES]
     except (ValueError, msgspec.DecodeError):  # absent, or not written by us
         return []
 
 
-def _notes_in(words: dict[str, str], offset: int) -> tuple[dict[int, Note], int]:
+def _parse_notes(words: dict[str, str], offset: int) -> tuple[dict[int, AttemptNote], int]:
     """Return the stored notes, and the time of the last failure, which is never in the future."""
-    rows = _unpacked(words.get("tried", ""), _ROWS)
+    rows = _unpack(words.get("tried", ""), _ROWS_DECODER)
     stamp, _, packed = words.get("pause", "").partition(":")
-    pauses = _unpacked(packed, _PAUSES)
-    if len(pauses) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
+    delays = _unpack(packed, _DELAYS_DECODER)
+    if len(delays) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
         stamp = "0"
-        pauses = [0] * len(rows)
-    since = min(int(stamp), int(time.time() * _TICKS))
-    errors = iter(_unpacked(words.get("errors", ""), _ERRORS))
+        delays = [0] * len(rows)
+    failed_at = min(int(stamp), int(time.time() * _TICKS_PER_SECOND))
+    errors = iter(_unpack(words.get("errors", ""), _ERRORS_DECODER))
     notes = {}
-    for (distance, used, crashes, state), pause in zip(rows, pauses, strict=True):
+    for (distance, used, crashes, state), delay in zip(rows, delays, strict=True):
         offset += distance
-        notes[offset] = Note(
-            used, crashes, state, since + min(pause, 2 * int(_LONGEST) * _TICKS) if pause else 0, next(errors, "")
+        notes[offset] = AttemptNote(
+            used,
+            crashes,
+            state,
+            failed_at + min(delay, 2 * int(_MAX_DELAY_SECONDS) * _TICKS_PER_SECOND) if delay else 0,
+            next(errors, ""),
         )
-    return notes, since
+    return notes, failed_at

@@ -16,75 +16,79 @@ from aiokafka import TopicPartition
 from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult
 from aiokafka.errors import CorruptRecordException
 
-Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
+RecordConverter: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
 """Converts each record of a partition to something with its ``offset``."""
 
-_ABORT: Final = b"\0\0"  # the type in the key of a control record, behind two bytes for its version
-_FETCH: Final = 1  # an API key
-# In a batch of any format; the length has 4 bytes, and counts what follows it.
+_ABORT_MARKER: Final = b"\0\0"  # the type in the key of a control record, behind two bytes for its version
+_FETCH_API_KEY: Final = 1
+# Positions in a batch of any format. The length has 4 bytes, and counts what follows it.
 _LENGTH_AT = 8
 _FORMAT_AT = 16
 
 
-class Buffers(dict[TopicPartition, Any]):
-    """The fetched records of a consumer by partition."""
+class FetchBuffers(dict[TopicPartition, Any]):
+    """The fetched records of a consumer by partition. Replaces the dict of aiokafka's fetcher."""
 
-    def __init__(self, make: Make) -> None:
-        self._make = make
+    def __init__(self, convert: RecordConverter) -> None:
+        self._convert = convert
 
     def __setitem__(self, tp: TopicPartition, fetched: Any) -> None:
+        """Store a fetch result, and replace its ``getall`` by the faster `_take`."""
         if type(fetched) is FetchResult:  # otherwise it is an error
             records = chain.from_iterable(readable_batches(tp, fetched._partition_records))
             fetched.getall = partial(self._take, tp, fetched, records)
         super().__setitem__(tp, fetched)
 
-    def raised(self) -> list[TopicPartition]:
+    def failed_partitions(self) -> list[TopicPartition]:
         """Return the partitions whose records have raised an error. aiokafka removes other ended buffers at once."""
-        return [tp for tp, fetched in self.items() if type(fetched) is FetchResult and not fetched.has_more()]
+        return [tp for tp, fetched in self.items() if type(fetched) is FetchResult and not fetched.has_other_sources()]
 
-    def _take(self, tp: TopicPartition, fetched: Any, records: Iterator[Any], most: int | None = None) -> list[Any]:
+    def _take(
+        self, tp: TopicPartition, fetched: Any, records: Iterator[Any], max_records: int | None = None
+    ) -> list[Any]:
         """Replace `FetchResult.getall`: take all records at once."""
-        if not fetched.has_more() or not fetched.check_assignment(tp):
+        if not fetched.has_other_sources() or not fetched.check_assignment(tp):
             return []
         try:
-            found = self._make(tp, islice(records, most))
+            taken = self._convert(tp, islice(records, max_records))
         except BaseException:
             fetched._partition_records = None  # or the next call would go on behind the lost records
             raise
-        may_have_more = len(found) == most
+        may_have_more = len(taken) == max_records
         if may_have_more:
-            fetched._partition_records.next_fetch_offset = found[-1].offset + 1
+            fetched._partition_records.next_fetch_offset = taken[-1].offset + 1
         fetched._update_position()
         if not may_have_more:
             fetched._partition_records = None
-        return found
+        return taken
 
 
 def separate_formats(client: Any) -> None:
-    """Apply `of_one_format` to the fetch responses of an aiokafka client."""
+    """Apply `cut_at_format_change` to the fetch responses of an aiokafka client."""
     send = client.send
 
     async def fetch(node: int, request: Any, **options: object) -> Any:
         response = await send(node, request, **options)
-        for _, answers in response.topics:
-            for place, answer in enumerate(answers):
-                if answer[-1]:
-                    answers[place] = (*answer[:-1], of_one_format(answer[-1]))
+        for _, results in response.topics:
+            for index, result in enumerate(results):
+                if result[-1]:
+                    results[index] = (*result[:-1], cut_at_format_change(result[-1]))
         return response
 
     def send_separated(node: int, request: Any, **options: object) -> object:
-        return (fetch if request.API_KEY == _FETCH else send)(node, request, **options)
+        return (fetch if request.API_KEY == _FETCH_API_KEY else send)(node, request, **options)
 
     client.send = send_separated
 
 
-def of_one_format(data: bytes) -> bytes:
-    """End fetched batches where an old message format changes to today's. aiokafka's C code parses all of them in the
-    format of the first one, and would call the later ones damaged."""
-    at = 0
-    while at + _FORMAT_AT < len(data) and data[at + _FORMAT_AT] < 2:
-        at += _LENGTH_AT + 4 + int.from_bytes(data[at + _LENGTH_AT : at + _LENGTH_AT + 4])
-    return data[:at] if at else data
+def cut_at_format_change(data: bytes) -> bytes:
+    """Cut fetched batches where an old message format changes to today's. aiokafka's C code parses all of them in the
+    format of the first one, and would call the later ones damaged.
+    """
+    position = 0
+    while position + _FORMAT_AT < len(data) and data[position + _FORMAT_AT] < 2:
+        position += _LENGTH_AT + 4 + int.from_bytes(data[position + _LENGTH_AT : position + _LENGTH_AT + 4])
+    return data[:position] if position else data
 
 
 def readable_batches(tp: TopicPartition, response: Any) -> Iterator[Iterable[Any]]:
@@ -97,9 +101,9 @@ def readable_batches(tp: TopicPartition, response: Any) -> Iterator[Iterable[Any
         old_format = batch.producer_id is None
         aborted = not old_format and response._isolation_level == READ_COMMITTED and _is_aborted(batch, response)
         if not (aborted or batch.is_control_batch):
-            first = response.next_fetch_offset
-            if old_format or batch.base_offset < first:
-                yield (record for record in batch if record.offset >= first)
+            next_offset = response.next_fetch_offset
+            if old_format or batch.base_offset < next_offset:
+                yield (record for record in batch if record.offset >= next_offset)
             else:
                 yield batch
         response.next_fetch_offset = batch.next_offset
@@ -117,4 +121,4 @@ def _ends_aborted(control: Any) -> bool:
     """Return whether a control batch ends its producer's aborted transaction, if there is one. The cleaner leaves an
     empty batch in the place of an old marker, and aiokafka's own check raises an error for that."""
     marker = next(control, None)
-    return marker is None or (marker.key or b"")[2:4] == _ABORT
+    return marker is None or (marker.key or b"")[2:4] == _ABORT_MARKER

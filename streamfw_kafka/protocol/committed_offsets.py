@@ -3,8 +3,8 @@
 The server answers the commit of a transaction before it has written the transaction's markers. Only the markers make
 the transaction's offsets visible. On a quiet node, six of ten requests that followed a commit at once still got the old
 offset. A new owner of the partition would start there and handle committed messages again. With ``require_stable`` the
-server answers "not yet" until the transaction has ended. aiokafka has no version of the request with that field, so
-version 7 (Kafka 2.5) is defined here. Its answer also has the leader epoch that clients such as Java's commit.
+server responds "not yet" until the transaction has ended. aiokafka has no version of the request with that field, so
+version 7 (Kafka 2.5) is defined here. Its response also has the leader epoch that clients such as Java's commit.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from .epochs import NO_EPOCH, with_epoch
 from .nodes import by_topic
 from .requests import Request, RequestStruct
 
-UNSTABLE: Final = 88  # UNSTABLE_OFFSET_COMMIT
-RETRY_PAUSE: Final = 0.01
+UNSTABLE_OFFSET_COMMIT: Final = 88  # an error code
+UNSTABLE_RETRY_SECONDS: Final = 0.01
 """Seconds between two requests while an offset is not stable."""
 
-_HAS_EPOCHS: Final = 5  # the first such version of the response
-_TEXT: Final = CompactString("utf-8")
+_FIRST_VERSION_WITH_EPOCHS: Final = 5
+_STRING: Final = CompactString("utf-8")
 _TAGS: Final = ("tags", TaggedFields)
 
 
-class _Response(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
+class _OffsetFetchResponse(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
     API_KEY = 9
     API_VERSION = 7
     SCHEMA = Schema(
@@ -49,14 +49,14 @@ class _Response(Response):  # type: ignore[misc, unused-ignore]  # no types in e
         (
             "topics",
             CompactArray(
-                ("name", _TEXT),
+                ("name", _STRING),
                 (
                     "partitions",
                     CompactArray(
                         ("partition", Int32),
                         ("offset", Int64),
                         ("leader_epoch", Int32),
-                        ("metadata", _TEXT),
+                        ("metadata", _STRING),
                         ("error_code", Int16),
                         _TAGS,
                     ),
@@ -69,21 +69,21 @@ class _Response(Response):  # type: ignore[misc, unused-ignore]  # no types in e
     )
 
 
-class _Struct(RequestStruct):  # type: ignore[misc, unused-ignore]
+class _OffsetFetchStruct(RequestStruct):  # type: ignore[misc, unused-ignore]
     API_KEY = 9
     API_VERSION = 7
     FLEXIBLE_VERSION = True
-    RESPONSE_TYPE = _Response
+    RESPONSE_TYPE = _OffsetFetchResponse
     SCHEMA = Schema(
-        ("group", _TEXT),
-        ("topics", CompactArray(("name", _TEXT), ("partitions", CompactArray(Int32)), _TAGS)),
+        ("group", _STRING),
+        ("topics", CompactArray(("name", _STRING), ("partitions", CompactArray(Int32)), _TAGS)),
         ("require_stable", Boolean),
         _TAGS,
     )
 
 
-class StableOffsetFetchRequest(Request[_Struct]):  # type: ignore[misc, unused-ignore]
-    """Raises `NotImplementedError` if the server is older than 2.5."""
+class StableOffsetFetchRequest(Request[_OffsetFetchStruct]):  # type: ignore[misc, unused-ignore]
+    """OffsetFetch of version 7. Sending it raises `NotImplementedError` if the server is older than 2.5."""
 
     API_KEY = 9
 
@@ -92,37 +92,37 @@ class StableOffsetFetchRequest(Request[_Struct]):  # type: ignore[misc, unused-i
         self._stable = stable
         self._topics = by_topic((tp, tp.partition) for tp in partitions)
 
-    def build(self, request_struct_class: type[_Struct]) -> _Struct:
+    def build(self, request_struct_class: type[_OffsetFetchStruct]) -> _OffsetFetchStruct:
         topics: list[tuple[str, list[int], dict[int, bytes]]] = [
             (name, partitions, {}) for name, partitions in self._topics
         ]
         return request_struct_class(self._group, topics, self._stable, {})
 
 
-def offsets_in(response: Any, *, skip_unknown_topics: bool) -> dict[TopicPartition, tuple[int, str]] | None:
+def parse_offsets(response: Any, *, skip_unknown_topics: bool) -> dict[TopicPartition, tuple[int, str]] | None:
     """Return the offsets and texts in a response, or None while one of them is not stable. Raises a `KafkaError`."""
     if code := getattr(response, "error_code", 0):  # before version 2, each partition has the coordinator's error
         raise response_error(code)
-    found = {}
-    for tp, offset, epoch, text, code in _rows(response):
-        if code == UNSTABLE:
+    commits = {}
+    for tp, offset, epoch, text, code in _partition_rows(response):
+        if code == UNSTABLE_OFFSET_COMMIT:
             return None
         if code == UnknownTopicOrPartitionError.errno and skip_unknown_topics:
             continue
         if code:
             raise response_error(code, f"{tp.topic}-{tp.partition}")
         if offset >= 0:
-            found[tp] = offset, with_epoch(text or "", offset, epoch)
-    return found
+            commits[tp] = offset, with_epoch(text or "", offset, epoch)
+    return commits
 
 
-def _rows(response: Any) -> Iterator[tuple[TopicPartition, int, int, str | None, int]]:
+def _partition_rows(response: Any) -> Iterator[tuple[TopicPartition, int, int, str | None, int]]:
     """Yield each partition with its offset, leader epoch, text and error code."""
-    for name, answers, *_ in response.topics:
-        for answer in answers:
-            if response.API_VERSION >= _HAS_EPOCHS:
-                partition, offset, epoch, text, code, *_ = answer
+    for name, results, *_ in response.topics:
+        for result in results:
+            if response.API_VERSION >= _FIRST_VERSION_WITH_EPOCHS:
+                partition, offset, epoch, text, code, *_ = result
             else:
-                partition, offset, text, code = answer
+                partition, offset, text, code = result
                 epoch = NO_EPOCH
             yield TopicPartition(name, partition), offset, epoch, text, code

@@ -6,8 +6,8 @@ Theory of operation
     later batches have the same epoch, nothing is lost. If a batch has another epoch, or if none arrives, the reader
     asks the leader where that epoch ends. Offsets from there on belong to other records than those that it has read.
 
-    A group stores its `Trail` in the text beside each committed offset, because aiokafka's commits have no field for an
-    epoch. The word has the committed offset, the epoch, and the end of the last fetched batch:
+    A group stores its `LastBatch` in the text beside each committed offset, because aiokafka's commits have no field
+    for an epoch. The word has the committed offset, the epoch, and the end of the last fetched batch:
 
         epoch=5090:3:5100
 """
@@ -36,32 +36,32 @@ from .requests import FetchRequest, Request, RequestStruct
 log = logging.getLogger("streamfw.kafka")
 
 NO_EPOCH: Final = -1
-IDLE = 5.0  # seconds between two questions about a partition without new records
+IDLE_CHECK_SECONDS = 5.0  # time between two queries about a partition without new records
 Send: TypeAlias = Callable[[Any], Awaitable[Any]]
 
-_FETCH: Final = 1  # an API key
-_HEAD: Final = struct.Struct(">qiib6xi")  # of a batch: first offset, length, epoch, format, distance to its last offset
-_BEFORE_LENGTH: Final = 12  # bytes of a batch that its length does not count
-_WORD: Final = re.compile(r"(?:^| )epoch=([0-9]{1,18}):([0-9]{1,9}):([0-9]{1,18})(?: |$)")
-_TEXT: Final = String("utf-8")
+_FETCH_API_KEY: Final = 1
+_BATCH_HEADER: Final = struct.Struct(">qiib6xi")  # first offset, length, epoch, format, distance to its last offset
+_UNCOUNTED_BYTES: Final = 12  # bytes of a batch that its length does not count
+_EPOCH_WORD: Final = re.compile(r"(?:^| )epoch=([0-9]{1,18}):([0-9]{1,9}):([0-9]{1,18})(?: |$)")
+_STRING: Final = String("utf-8")
 
 
-class _Answer(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
+class _EpochEndResponse(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
     API_KEY = 23
     API_VERSION = 3
     _ROWS = Array(("error_code", Int16), ("partition", Int32), ("leader_epoch", Int32), ("end_offset", Int64))
-    SCHEMA = Schema(("throttle_time_ms", Int32), ("topics", Array(("topic", _TEXT), ("partitions", _ROWS))))
+    SCHEMA = Schema(("throttle_time_ms", Int32), ("topics", Array(("topic", _STRING), ("partitions", _ROWS))))
 
 
-class _Question(RequestStruct):  # type: ignore[misc, unused-ignore]
+class _EpochEndStruct(RequestStruct):  # type: ignore[misc, unused-ignore]
     API_KEY = 23
     API_VERSION = 3
-    RESPONSE_TYPE = _Answer
+    RESPONSE_TYPE = _EpochEndResponse
     _ROWS = Array(("partition", Int32), ("current_leader_epoch", Int32), ("leader_epoch", Int32))
-    SCHEMA = Schema(("replica_id", Int32), ("topics", Array(("topic", _TEXT), ("partitions", _ROWS))))
+    SCHEMA = Schema(("replica_id", Int32), ("topics", Array(("topic", _STRING), ("partitions", _ROWS))))
 
 
-class _OffsetForLeaderEpoch(Request[_Question]):  # type: ignore[misc, unused-ignore]
+class _OffsetForLeaderEpochRequest(Request[_EpochEndStruct]):  # type: ignore[misc, unused-ignore]
     """Version 3 (Kafka 2.3) is the first for consumers. It needs no other right than reading does."""
 
     API_KEY = 23
@@ -69,50 +69,55 @@ class _OffsetForLeaderEpoch(Request[_Question]):  # type: ignore[misc, unused-ig
     def __init__(self, epochs: Mapping[TopicPartition, int]) -> None:
         self._rows = by_topic((tp, (tp.partition, NO_EPOCH, epoch)) for tp, epoch in epochs.items())
 
-    def build(self, request_struct_class: type[_Question]) -> _Question:
+    def build(self, request_struct_class: type[_EpochEndStruct]) -> _EpochEndStruct:
         return request_struct_class(-1, self._rows)
 
 
 def last_batch(data: bytes) -> tuple[int, int]:
     """Return the epoch and the end of the last whole batch in a fetch response. Old message formats have no epoch."""
-    found = (NO_EPOCH, 0)
-    at = 0
+    epoch_and_end = (NO_EPOCH, 0)
+    position = 0
     size = len(data)
-    while at + _HEAD.size <= size:
-        first, length, epoch, magic, distance = _HEAD.unpack_from(data, at)
-        at += _BEFORE_LENGTH + length
-        if length <= 0 or at > size:
+    while position + _BATCH_HEADER.size <= size:
+        first_offset, length, epoch, magic, distance = _BATCH_HEADER.unpack_from(data, position)
+        position += _UNCOUNTED_BYTES + length
+        if length <= 0 or position > size:
             break
         if magic >= 2:
-            found = epoch, first + distance + 1
-    return found
+            epoch_and_end = epoch, first_offset + distance + 1
+    return epoch_and_end
 
 
-async def lost_from(send: Send, read: Mapping[TopicPartition, tuple[int, int]]) -> dict[TopicPartition, int]:
-    """Return the first lost offset of the partitions that have lost records. `read` has an epoch and an end for each
-    partition, and `send` reaches their leader. Raises what `send` does, and a `KafkaError` if it leads no more."""
-    ends = await _ends_of(send, {tp: epoch for tp, (epoch, _) in read.items()})
-    lost = {tp: end for tp, end in ends.items() if end < read[tp][1]}
+async def first_lost_offsets(
+    send: Send, last_read: Mapping[TopicPartition, tuple[int, int]]
+) -> dict[TopicPartition, int]:
+    """Return the first lost offset of the partitions that have lost records.
+
+    `last_read` has an epoch and an end for each partition, and `send` reaches their leader. Raises what `send` does,
+    and a `KafkaError` if it leads no more.
+    """
+    ends = await _epoch_ends(send, {tp: epoch for tp, (epoch, _) in last_read.items()})
+    lost = {tp: end for tp, end in ends.items() if end < last_read[tp][1]}
     # Without a later epoch, the topic was created again. Then the records before this end are new as well.
-    later = await _ends_of(send, {tp: read[tp][0] + 1 for tp in lost}) if lost else {}
-    return {tp: lost[tp] for tp in later}
+    with_later_epoch = await _epoch_ends(send, {tp: last_read[tp][0] + 1 for tp in lost}) if lost else {}
+    return {tp: lost[tp] for tp in with_later_epoch}
 
 
-async def _ends_of(send: Send, epochs: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-    """Return where these epochs end. Leaves out the partitions for which the server cannot tell."""
+async def _epoch_ends(send: Send, epochs: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+    """Return where these epochs end. Leaves out the partitions for which the server does not know it."""
     try:
-        answer = await send(_OffsetForLeaderEpoch(epochs))
+        response = await send(_OffsetForLeaderEpochRequest(epochs))
     except (NotImplementedError, IncompatibleBrokerVersion, BrokerRefused) as error:
         log.debug("Kafka: the server does not tell where a leader epoch ends: %r", error)
         return {}
-    found = {}
-    for topic, rows in answer.topics:
+    ends = {}
+    for topic, rows in response.topics:
         for code, partition, _, end in rows:
             if code and (refusal := response_error(code, f"{topic}-{partition}")).retriable:
                 raise refusal
             if not code and end >= 0:
-                found[TopicPartition(topic, partition)] = end
-    return found
+                ends[TopicPartition(topic, partition)] = end
+    return ends
 
 
 def with_epoch(text: str, offset: int, epoch: int) -> str:
@@ -120,23 +125,24 @@ def with_epoch(text: str, offset: int, epoch: int) -> str:
     return text if epoch <= NO_EPOCH else f"{text} epoch={offset}:{epoch}:{offset}"
 
 
-class Trail:
-    """The last fetched batch of a partition, at first from the `text` that was committed with `offset`.
+class LastBatch:
+    """The leader epoch and the end of a partition's last fetched batch.
 
-    - `epoch`, `end`: of that batch.
-    - `lost`: the first lost offset, once a loss is known.
-    - `due`: when the leader is asked next, unless records arrive (monotonic clock).
+    At first they come from the `text` that was committed with `offset`.
+
+    - `first_lost`: the first lost offset, once a loss is known.
+    - `check_at`: when the leader is queried next, unless records arrive (monotonic clock).
     """
 
-    __slots__ = ("due", "end", "epoch", "lost")
+    __slots__ = ("check_at", "end", "epoch", "first_lost")
 
     def __init__(self, text: str, offset: int) -> None:
         self.epoch = NO_EPOCH
         self.end = 0
-        self.due = 0.0
-        self.lost: int | None = None
+        self.check_at = 0.0
+        self.first_lost: int | None = None
         # Tools that copy groups between clusters translate the offsets, but copy the text unchanged.
-        if (word := _WORD.search(text)) and int(word[1]) == offset:
+        if (word := _EPOCH_WORD.search(text)) and int(word[1]) == offset:
             self.epoch = int(word[2])
             self.end = int(word[3])
 
@@ -144,71 +150,81 @@ class Trail:
         """Return the word to commit with `position`, after a space."""
         return "" if self.epoch == NO_EPOCH else f" epoch={position}:{self.epoch}:{self.end}"
 
-    def follow(self, epoch: int, end: int) -> None:
-        """Note a batch of the same log. A group that returns reads earlier batches again."""
+    def advance(self, epoch: int, end: int) -> None:
+        """Record a batch of the same log. A group that returns reads earlier batches again."""
         if epoch > self.epoch or (epoch > NO_EPOCH and end >= self.end):
             self.epoch = epoch
             self.end = end
 
 
 class FetchGuard:
-    """Checks the fetch responses of an aiokafka client. If a partition has lost records, its `Trail.lost` is set, and
-    aiokafka hears that the offset is out of range. `trail_at` returns the trail of a partition that is still being read
-    at an offset."""
+    """Checks the fetch responses of an aiokafka client for lost records.
 
-    def __init__(self, client: Any, trail_at: Callable[[TopicPartition, int], Trail | None]) -> None:
+    If a partition has lost records, its `LastBatch.first_lost` is set, and the response is changed to say that the
+    offset is out of range. `last_batch_at` returns the `LastBatch` of a partition if that is still being read at the
+    given offset.
+    """
+
+    def __init__(self, client: Any, last_batch_at: Callable[[TopicPartition, int], LastBatch | None]) -> None:
         self._send: Callable[..., Awaitable[Any]] = client.send
-        self._trail_at = trail_at
+        self._last_batch_at = last_batch_at
         client.send = self._send_checked
 
     def _send_checked(self, node: int, request: Any, **options: object) -> Awaitable[Any]:
         send = partial(self._send, node, **options)
-        return self._fetch(send, request) if request.API_KEY == _FETCH else send(request)
+        return self._fetch_checked(send, request) if request.API_KEY == _FETCH_API_KEY else send(request)
 
-    async def _fetch(self, send: Send, request: Any) -> Any:
+    async def _fetch_checked(self, send: Send, request: Any) -> Any:
+        """Send a fetch, and compare the epochs in its response with those that were read before."""
         response = await send(request)
         now = time.monotonic()
         offsets = {(topic, row[0]): row[1] for topic, rows in request.topics for row in rows}
-        doubtful: dict[TopicPartition, tuple[Trail, int, int]] = {}
-        for topic, answers in response.topics:
-            for partition, code, *_, data in answers:
+        # With the epoch and the end of the last batch in this response.
+        doubtful: dict[TopicPartition, tuple[LastBatch, int, int]] = {}
+        for topic, results in response.topics:
+            for partition, code, *_, data in results:
                 tp = TopicPartition(topic, partition)
-                trail = self._trail_at(tp, offsets[tp])
-                if trail is None or code not in (0, OffsetOutOfRangeError.errno):
+                last_seen = self._last_batch_at(tp, offsets[tp])
+                if last_seen is None or code not in (0, OffsetOutOfRangeError.errno):
                     continue
                 epoch, end = last_batch(data or b"")
-                if epoch != NO_EPOCH and trail.epoch in (NO_EPOCH, epoch):
-                    trail.follow(epoch, end)
-                    trail.due = now + IDLE
-                elif trail.epoch == NO_EPOCH:
-                    if not (trail.due or code or data):
-                        trail.follow(*await _batch_before(send, tp, offsets[tp]))
-                        trail.due = now + IDLE
-                elif code or data or now >= trail.due:
-                    doubtful[tp] = trail, epoch, end
+                if epoch != NO_EPOCH and last_seen.epoch in (NO_EPOCH, epoch):
+                    last_seen.advance(epoch, end)
+                    last_seen.check_at = now + IDLE_CHECK_SECONDS
+                # The epoch is unknown and nothing has arrived: learn it once from the batch before.
+                elif last_seen.epoch == NO_EPOCH:
+                    if not (last_seen.check_at or code or data):
+                        last_seen.advance(*await _batch_before(send, tp, offsets[tp]))
+                        last_seen.check_at = now + IDLE_CHECK_SECONDS
+                elif code or data or now >= last_seen.check_at:  # an error, another epoch, or no records for a while
+                    doubtful[tp] = last_seen, epoch, end
         if doubtful:
-            await _check(send, doubtful, response)
+            await _check_for_loss(send, doubtful, response)
         return response
 
 
 async def _batch_before(send: Send, tp: TopicPartition, offset: int) -> tuple[int, int]:
-    """Return `last_batch` for a group that begins at the end of a partition, or whose commit has no epoch."""
+    """Return `last_batch` for a group that starts at the end of a partition, or whose commit has no epoch."""
     if offset > 0:
         response = await send(FetchRequest(0, 0, 1, 0, [(tp.topic, [(tp.partition, offset - 1, 1)])]))
-        for _, (answer,) in response.topics:
-            return last_batch(answer[-1] or b"")
+        for _, (result,) in response.topics:
+            return last_batch(result[-1] or b"")
     return NO_EPOCH, 0
 
 
-async def _check(send: Send, doubtful: Mapping[TopicPartition, tuple[Trail, int, int]], response: Any) -> None:
-    """Ask the leader about these trails, which come with the last batch that `response` has for each."""
-    lost = await lost_from(send, {tp: (trail.epoch, trail.end) for tp, (trail, _, _) in doubtful.items()})
-    for tp, (trail, epoch, end) in doubtful.items():
-        trail.lost = lost.get(tp)
-        if trail.lost is None:
-            trail.follow(epoch, end)
-            trail.due = time.monotonic() + IDLE
-    for topic, answers in response.topics:
-        for place, (partition, _, *rest) in enumerate(answers):
+async def _check_for_loss(
+    send: Send, doubtful: Mapping[TopicPartition, tuple[LastBatch, int, int]], response: Any
+) -> None:
+    """Ask the leader whether the `doubtful` partitions have lost records, and mark those that have in `response`."""
+    lost = await first_lost_offsets(
+        send, {tp: (last_seen.epoch, last_seen.end) for tp, (last_seen, _, _) in doubtful.items()}
+    )
+    for tp, (last_seen, epoch, end) in doubtful.items():
+        last_seen.first_lost = lost.get(tp)
+        if last_seen.first_lost is None:
+            last_seen.advance(epoch, end)
+            last_seen.check_at = time.monotonic() + IDLE_CHECK_SECONDS
+    for topic, results in response.topics:
+        for index, (partition, _, *other_fields) in enumerate(results):
             if (topic, partition) in lost:
-                answers[place] = (partition, OffsetOutOfRangeError.errno, *rest)
+                results[index] = (partition, OffsetOutOfRangeError.errno, *other_fields)

@@ -8,7 +8,7 @@ ones, in the text that Kafka stores beside a committed offset ("metadata"):
 
 5090 is the committed offset. The rest is a map with one bit per offset from there on (0: finished), compressed and in
 Base64. By default the server stores at most 4,096 bytes of text (``offset.metadata.max.bytes``). Finished messages that
-the map has no room for are handled again.
+do not fit into the map are handled again.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ import zlib
 from base64 import b64decode, b64encode
 from typing import Final
 
-__all__ = ["MOST", "TEXTS", "finished_in", "finished_word", "inflated", "offsets_within"]
+__all__ = ["MAX_MAPPED_OFFSETS", "TEXT_LENGTH_LIMITS", "finished_in", "finished_word", "inflated", "offsets_within"]
 
-TEXTS: Final = (4096, 1024, 0)
+TEXT_LENGTH_LIMITS: Final = (4096, 1024, 0)
 """The sizes of text that are tried in turn: Kafka's default, the limit of Azure Event Hubs, and none."""
-MOST: Final = 200_000
+MAX_MAPPED_OFFSETS: Final = 200_000
 """The number of offsets that a map covers, at most."""
-_ROOM: Final = 3900
-"""The longest map, in characters. The other facts need some room as well."""
-_ALWAYS: Final = 23_000
+_MAX_MAP_LENGTH: Final = 3900
+"""The longest map, in characters. The other facts need some space as well."""
+_OFFSETS_THAT_ALWAYS_FIT: Final = 23_000
 """This many offsets always fit: they take 2,875 bytes, and zlib adds at most 11."""
 
 
@@ -34,16 +34,17 @@ def finished_word(offset: int, digits: str) -> str:
     the committed one on, 0 if finished."""
     if "0" not in digits:
         return ""
-    text = _packed(digits)
-    return f"done={offset}:{text if len(text) <= _ROOM else _packed(digits[:_ALWAYS])}"
+    text = _pack(digits)
+    return f"done={offset}:{text if len(text) <= _MAX_MAP_LENGTH else _pack(digits[:_OFFSETS_THAT_ALWAYS_FIT])}"
 
 
-def offsets_within(room: int) -> int:
-    """Return the number of offsets whose word always fits into `room` characters."""
-    return max(0, (room - 50) * 6)  # the rest is for the committed offset, zlib and padding
+def offsets_within(max_length: int) -> int:
+    """Return the number of offsets whose word always fits into `max_length` characters."""
+    # Base64 holds 6 offsets per character; 50 are for the committed offset, zlib and padding.
+    return max(0, (max_length - 50) * 6)
 
 
-def _packed(digits: str) -> str:
+def _pack(digits: str) -> str:
     number = int(f"1{digits}", 2)  # the leading 1 keeps the zeros behind it
     return b64encode(zlib.compress(number.to_bytes(len(digits) // 8 + 1))).decode()
 
@@ -55,19 +56,19 @@ def finished_in(text: str, offset: int) -> str:
         start, _, packed = word.removeprefix("done=").partition(":")
         if word.startswith("done=") and start == str(offset):
             try:
-                return f"{int.from_bytes(inflated(packed, MOST // 8 + 1)):b}"[1 : MOST + 1]
+                return f"{int.from_bytes(inflated(packed, MAX_MAPPED_OFFSETS // 8 + 1)):b}"[1 : MAX_MAPPED_OFFSETS + 1]
             except ValueError:  # not written by us
                 return ""
     return ""
 
 
-def inflated(packed: str, most: int) -> bytes:
-    """Undo compression and Base64. Raises `ValueError`, also beyond `most` bytes: zlib expands a thousandfold."""
+def inflated(packed: str, max_bytes: int) -> bytes:
+    """Undo compression and Base64. Raises `ValueError`, also beyond `max_bytes` bytes: zlib expands a thousandfold."""
     stream = zlib.decompressobj()
     try:
-        data = stream.decompress(b64decode(packed, validate=True), most + 1)
+        data = stream.decompress(b64decode(packed, validate=True), max_bytes + 1)
     except zlib.error as error:
         raise ValueError(error) from None
-    if len(data) > most or not stream.eof:
+    if len(data) > max_bytes or not stream.eof:
         raise ValueError("it is too long, or ends early")
     return data

@@ -1,8 +1,8 @@
 """The consumer of aiokafka with what a source needs beyond its public interface.
 
-Each use of a private part has the reason why the public method will not do. `streamfw_kafka.private` lists their names.
-`test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on,
-so a new version of aiokafka fails there and not in production.
+Each use of a private part has the reason why the public method will not do. `private_parts.py` lists their names.
+`test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on, so a new version of
+aiokafka fails there and not in production.
 """
 
 from __future__ import annotations
@@ -23,24 +23,23 @@ from aiokafka.errors import GroupCoordinatorNotAvailableError, KafkaError, NotCo
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
-from .buffers import Buffers, Make
-from .clients import throttled
-from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
+from .buffers import FetchBuffers, RecordConverter
+from .clients import longest_throttle
+from .committed_offsets import UNSTABLE_RETRY_SECONDS, StableOffsetFetchRequest, parse_offsets
 from .nodes import by_topic
 from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 
 log = logging.getLogger("streamfw.kafka")
 
-NOTHING = TopicPartition("\0nothing", 0)
+NO_PARTITION = TopicPartition("\0nothing", 0)
 """A partition that does not exist. ``getmany(NOTHING)`` waits, leaves all buffers alone, and counts as a poll.
 (``getmany()`` without partitions means all partitions, and ``pause`` would discard their buffers.)"""
 
-# API keys.
-_JOIN = 11
-_SYNC = 14
+_JOIN_GROUP_API_KEY = 11
+_SYNC_GROUP_API_KEY = 14
 
-_BACKOFF = 0.1  # seconds between two requests while the coordinator loads or moves
-QUIET_WAIT = 500  # milliseconds that the server may wait for records after a quiet second
+_BACKOFF_SECONDS = 0.1  # between two requests while the coordinator loads or moves
+IDLE_FETCH_WAIT_MS = 500  # how long the server may wait for records after a second without any
 
 NO_GENERATION = -1
 """The generation of a consumer that is not a member. A group without members would accept a commit under it, so none is
@@ -58,27 +57,27 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
     """An aiokafka consumer with the group membership, positions and commits that a source needs."""
 
     def __init__(self, assignor: type[StickyPartitionAssignor], **options: Any) -> None:
-        self._sticky = assignor
+        self._sticky_assignor = assignor
         super().__init__(
             enable_auto_commit=False,
-            auto_offset_reset="none",  # the source decides where to begin, and logs it
+            auto_offset_reset="none",  # the source decides where to start, and logs it
             partition_assignment_strategy=(assignor,),
             **options,
         )
-        self._committed_only = options.get("isolation_level") == "read_committed"
-        self._wait: int = options.get("fetch_max_wait_ms", QUIET_WAIT)
-        self._static = options.get("group_instance_id") is not None
-        self.heartbeats = 0  # heartbeats that the group has accepted
-        self.assignment_asked_at = time.monotonic()
-        """When this member last asked for its partitions. The answer starts its session anew."""
-        self.on_heartbeat: Callable[[float], None] = lambda sent: None
+        self._is_read_committed = options.get("isolation_level") == "read_committed"
+        self._configured_fetch_wait_ms: int = options.get("fetch_max_wait_ms", IDLE_FETCH_WAIT_MS)
+        self._is_static = options.get("group_instance_id") is not None
+        self.heartbeat_count = 0  # heartbeats that the group has accepted
+        self.assignment_requested_at = time.monotonic()
+        """When this member last requested its partitions (monotonic clock). The response restarts its session."""
+        self.on_heartbeat: Callable[[float], None] = lambda sent_at: None
         """Called with the monotonic time at which an accepted heartbeat was sent."""
-        self.make: Make = lambda tp, records: [*records]
-        """What ``getmany`` returns in the place of a partition's records."""
-        self._buffers = Buffers(lambda tp, records: self.make(tp, records))
+        self.convert_records: RecordConverter = lambda tp, records: [*records]
+        """Converts a partition's records to what ``getmany`` returns."""
+        self._buffers = FetchBuffers(lambda tp, records: self.convert_records(tp, records))
 
     async def start(self) -> None:
-        """See `AIOKafkaConsumer.start`."""
+        """Start the consumer, and patch the fetcher and the coordinator that aiokafka has then created."""
         await super().start()
         self._fetcher._records = self._buffers  # nothing is subscribed to yet, so nothing is buffered
         self._count_heartbeats()
@@ -95,18 +94,18 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         Given several assignors, aiokafka joins once for each, with a growing list. That would be three rebalances.
         """
         coordinator = self._coordinator
-        sticky = self._sticky
-        # The sticky one hears of every assignment, so that it claims the right partitions when it is chosen again.
+        sticky = self._sticky_assignor
+        # The sticky one learns of every assignment, so that it claims the right partitions when it is chosen again.
         others: dict[str, type[RangePartitionAssignor | RoundRobinPartitionAssignor]] = {
-            one.name: type(one.__name__, (one,), {"on_assignment": sticky.on_assignment})
-            for one in (RoundRobinPartitionAssignor, RangePartitionAssignor)
+            assignor.name: type(assignor.__name__, (assignor,), {"on_assignment": sticky.on_assignment})
+            for assignor in (RoundRobinPartitionAssignor, RangePartitionAssignor)
         }
         send = coordinator._send_req
 
         def send_with_all(request: Any) -> object:
-            if request.API_KEY == _JOIN:
+            if request.API_KEY == _JOIN_GROUP_API_KEY:
                 topics = self._subscription.topics
-                offered = [(name, one.metadata(topics).encode()) for name, one in others.items()]
+                offered = [(name, assignor.metadata(topics).encode()) for name, assignor in others.items()]
                 protocols_of(request).extend(offered)
             return send(request)
 
@@ -114,34 +113,38 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         coordinator._lookup_assignor = {sticky.name: sticky, **others}.get
 
     def _time_assignments(self) -> None:
+        """Record when each SyncGroup request is sent, in `assignment_requested_at`."""
         coordinator = self._coordinator
         send = coordinator._send_req
 
         def send_timed(request: Any) -> object:
-            if request.API_KEY == _SYNC:
-                self.assignment_asked_at = time.monotonic()
+            if request.API_KEY == _SYNC_GROUP_API_KEY:
+                self.assignment_requested_at = time.monotonic()
             return send(request)
 
         coordinator._send_req = send_timed
 
     def _drop_former_topics(self) -> None:
-        """Give back the partitions of topics that this member does not read any more. A static member gets its former
-        partitions after a restart, and aiokafka's group task ends at one that it has not subscribed to."""
+        """Release the partitions of topics that this member does not read any more.
+
+        A static member gets its former partitions after a restart, and aiokafka's group task ends at one that it has
+        not subscribed to.
+        """
         coordinator = self._coordinator
         send = coordinator._send_req
 
         async def send_checked(request: Any) -> object:
             response = await send(request)
-            if request.API_KEY == _SYNC and not response.error_code and response.member_assignment:
-                given = ConsumerProtocolMemberAssignment.decode(response.member_assignment)
-                wanted = [one for one in given.assignment if one[0] in self._subscription.topics]
-                if len(wanted) < len(given.assignment):
-                    kept = ConsumerProtocolMemberAssignment(given.version, wanted, given.user_data)
+            if request.API_KEY == _SYNC_GROUP_API_KEY and not response.error_code and response.member_assignment:
+                assigned = ConsumerProtocolMemberAssignment.decode(response.member_assignment)
+                subscribed = [entry for entry in assigned.assignment if entry[0] in self._subscription.topics]
+                if len(subscribed) < len(assigned.assignment):
+                    kept = ConsumerProtocolMemberAssignment(assigned.version, subscribed, assigned.user_data)
                     response.member_assignment = kept.encode()
                     self.rejoin()
             return response
 
-        if self._static:
+        if self._is_static:
             coordinator._send_req = send_checked
 
     def rejoin(self) -> None:
@@ -155,19 +158,19 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
     def _count_heartbeats(self) -> None:
         """Count accepted heartbeats. aiokafka keeps the time of the last one in a local variable."""
         coordinator = self._coordinator
-        beat = getattr(coordinator, "_do_heartbeat", None)
-        if beat is None:  # without a group
+        do_heartbeat = getattr(coordinator, "_do_heartbeat", None)
+        if do_heartbeat is None:  # without a group
             return
 
-        async def counted() -> bool:
-            sent = time.monotonic()
-            accepted: bool = await beat()
+        async def counted_heartbeat() -> bool:
+            sent_at = time.monotonic()
+            accepted: bool = await do_heartbeat()
             if accepted:
-                self.heartbeats += 1
-                self.on_heartbeat(sent)
+                self.heartbeat_count += 1
+                self.on_heartbeat(sent_at)
             return accepted
 
-        coordinator._do_heartbeat = counted
+        coordinator._do_heartbeat = counted_heartbeat
 
     @property
     def generation(self) -> int:
@@ -177,16 +180,16 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         return generation
 
     @property
-    def coordinated(self) -> bool:
+    def is_coordinating(self) -> bool:
         """Whether the task that keeps the membership still runs. It can end without an error (aiokafka #983, #1037)."""
         coordinator = self._coordinator
         return coordinator is not None and not coordinator._coordination_task.done()
 
     @property
-    def beating(self) -> bool:
+    def is_heartbeating(self) -> bool:
         """Whether heartbeats are being sent. None are sent during a rebalance."""
-        beat = None if self._coordinator is None else self._coordinator._heartbeat_task
-        return beat is not None and not beat.done()
+        task = None if self._coordinator is None else self._coordinator._heartbeat_task
+        return task is not None and not task.done()
 
     def raise_errors(self) -> None:
         """Raise an error of the group as a `KafkaError`: another assignor, a missing right, an unsupported session
@@ -196,19 +199,26 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         if coordinator is not None and not coordinator._coordination_task.cancelled():
             coordinator.check_errors()
 
-    def stay_polled(self) -> None:
+    def mark_polled(self) -> None:
         """Count as polled. aiokafka leaves the group if ``getmany`` is not called for ``max_poll_interval``, and joins
         again only after the next call (#1187). The source does not call it while all partitions are full, or during a
         long rebalance."""
         self._subscription._last_fetch_ended = time.monotonic()
 
-    def expect(self, records: bool) -> None:
-        """Say whether records are expected soon. If not, the server may wait at least half a second for them, which
-        saves the CPU of many requests. While records flow that would be too long: a request leaves out the partitions
-        whose records are being taken, and they have to wait for its end."""
+    def adjust_fetch_wait(self, expects_records: bool) -> None:
+        """Set how long the server may wait for records.
+
+        If none are expected soon, the server may wait at least half a second for them, which saves the CPU of many
+        requests. While records flow that would be too long: a request leaves out the partitions whose records are being
+        taken, and they have to wait for its end.
+        """
         fetcher = self._fetcher
         if fetcher is not None:
-            fetcher._fetch_max_wait_ms = self._wait if records else max(self._wait, QUIET_WAIT)
+            fetcher._fetch_max_wait_ms = (
+                self._configured_fetch_wait_ms
+                if expects_records
+                else max(self._configured_fetch_wait_ms, IDLE_FETCH_WAIT_MS)
+            )
 
     def interrupt(self) -> None:
         """End a waiting ``getmany`` with a `KafkaError`. Without this, a call that began during a rebalance would wait
@@ -216,27 +226,27 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         if self._fetcher is not None:
             self._subscription.abort_waiters(KafkaError("interrupted"))
 
-    def tell_assignor(self, generation: int) -> None:
+    def set_assignor_generation(self, generation: int) -> None:
         """Tell the assignor the current generation. aiokafka never does, so the member's claims to its old partitions
         would lose against any other claim."""
-        self._sticky.on_generation_assignment(generation)
+        self._sticky_assignor.on_generation_assignment(generation)
 
     def forget_assignment(self) -> None:
         """Claim no partitions in the next join. The group has removed this member, and its partitions belong to
         others."""
-        self._sticky.member_assignment = None
+        self._sticky_assignor.member_assignment = None
 
     async def commit_once(
-        self, offsets: Mapping[TopicPartition, int], seconds: float, facts: Mapping[TopicPartition, str] | None = None
+        self, offsets: Mapping[TopicPartition, int], seconds: float, texts: Mapping[TopicPartition, str] | None = None
     ) -> None:
-        """Commit once, under the current generation. `facts` are stored beside the offsets. Raises a `KafkaError` or
+        """Commit once, under the current generation. `texts` are stored beside the offsets. Raises a `KafkaError` or
         `TimeoutError`.
 
         The public ``commit`` retries without end and reads the generation again for each attempt. After a rebalance it
         would commit the old owner's offsets in the new owner's name.
         """
-        told = facts or {}
-        request = {tp: OffsetAndMetadata(offset, told.get(tp, "")) for tp, offset in offsets.items()}
+        known_texts = texts or {}
+        request = {tp: OffsetAndMetadata(offset, known_texts.get(tp, "")) for tp, offset in offsets.items()}
         # asyncio.wait_for creates a task on Python 3.11, and a rebalance could start before the task does.
         async with asyncio.timeout(seconds):
             await self._coordinator._do_commit_offsets(None, request)
@@ -247,90 +257,93 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """Return the committed offset and text of each partition that has one. With `stable`, wait for transactions
         that are being committed, which needs Kafka 2.5. Raises a `KafkaError`.
 
-        aiokafka's own methods ignore the error of a whole answer. So a group would seem to have no offsets while its
+        aiokafka's own methods ignore the error of a whole response. So a group would seem to have no offsets while its
         coordinator loads or moves.
         """
         try:
-            return await self._ask_for_offsets(StableOffsetFetchRequest(self._group_id, partitions, stable), stable)
+            return await self._request_offsets(StableOffsetFetchRequest(self._group_id, partitions, stable), stable)
         except NotImplementedError:
             if stable:
                 raise
         topics = by_topic((tp, tp.partition) for tp in partitions)
-        return await self._ask_for_offsets(OffsetFetchRequest(self._group_id, topics), stable)
+        return await self._request_offsets(OffsetFetchRequest(self._group_id, topics), stable)
 
-    async def _ask_for_offsets(self, request: object, stable: bool) -> dict[TopicPartition, tuple[int, str]]:
-        """Ask until the coordinator knows the offsets."""
+    async def _request_offsets(self, request: object, stable: bool) -> dict[TopicPartition, tuple[int, str]]:
+        """Repeat the request until the coordinator knows the offsets, and return them."""
         coordinator = self._coordinator
         while True:
             await coordinator.ensure_coordinator_known()
             try:
                 # A stable offset tells whether a transaction has committed, and an unknown topic does not tell that.
-                found = offsets_in(await coordinator._send_req(request), skip_unknown_topics=not stable)
+                offsets = parse_offsets(await coordinator._send_req(request), skip_unknown_topics=not stable)
             except KafkaError as error:
                 if not error.retriable:
                     raise
                 if isinstance(error, NotCoordinatorForGroupError | GroupCoordinatorNotAvailableError):
                     coordinator.coordinator_dead()
-                await asyncio.sleep(_BACKOFF)
+                await asyncio.sleep(_BACKOFF_SECONDS)
                 continue
-            if found is not None:
-                return found
-            await asyncio.sleep(RETRY_PAUSE)
+            if offsets is not None:
+                return offsets
+            await asyncio.sleep(UNSTABLE_RETRY_SECONDS)
 
     # -- the log
 
-    def _state(self, tp: TopicPartition) -> Any:
+    def _partition_state(self, tp: TopicPartition) -> Any:
         subscription = self._subscription.subscription
         assignment = subscription.assignment if subscription is not None else None
         return None if assignment is None or tp not in assignment.tps else assignment.state_value(tp)
 
-    def read_to(self, tp: TopicPartition) -> int | None:
-        """The offset that is read next, behind delivered records and transaction markers. None while it is not known.
-        The public ``position`` may wait."""
-        state = self._state(tp)
+    def next_offset(self, tp: TopicPartition) -> int | None:
+        """Return the offset that is read next, behind delivered records and transaction markers.
+
+        None while it is not known. The public ``position`` may wait.
+        """
+        state = self._partition_state(tp)
         position: int | None = state.position if state is not None and state.has_valid_position else None
         return position
 
-    def heard(self, tp: TopicPartition) -> tuple[int | None, int | None]:
-        """The time of the last successful fetch of a partition (milliseconds, wall clock), and where the partition
-        ended then. With ``read_committed`` the end is before the first open transaction."""
-        state = self._state(tp)
+    def last_fetch(self, tp: TopicPartition) -> tuple[int | None, int | None]:
+        """Return the time of the last successful fetch of a partition (milliseconds, wall clock), and where the
+        partition ended then. With ``read_committed`` the end is before the first open transaction.
+        """
+        state = self._partition_state(tp)
         if state is None or state.timestamp is None:
             return None, None
-        stable: int | None = state.lso if self._committed_only else None
-        end: int | None = stable if stable is not None and stable >= 0 else state.highwater
+        last_stable: int | None = state.lso if self._is_read_committed else None
+        end: int | None = last_stable if last_stable is not None and last_stable >= 0 else state.highwater
         return state.timestamp, end
 
-    def hidden(self, tp: TopicPartition) -> int:
-        """How many records cannot be read yet because a transaction in front of them is open."""
-        state = self._state(tp)
-        if state is None or not self._committed_only or state.lso is None or state.lso < 0:
+    def count_behind_transaction(self, tp: TopicPartition) -> int:
+        """Return how many records cannot be read yet because a transaction in front of them is open."""
+        state = self._partition_state(tp)
+        if state is None or not self._is_read_committed or state.lso is None or state.lso < 0:
             return 0
         return max(0, (state.highwater or 0) - state.lso)
 
     @property
-    def reading(self) -> bool:
+    def is_fetching(self) -> bool:
         """Whether the fetching task still runs. If it has ended, ``getmany`` returns nothing, without an error."""
         return self._fetcher is not None and not self._fetcher._fetch_task.done()
 
     @property
     def throttled(self) -> float:
         """Seconds until the server reads our requests again."""
-        return throttled(self._client)
+        return longest_throttle(self._client)
 
-    def buffered(self, tp: TopicPartition) -> bool:
-        """Whether fetched records of this partition wait in the buffer."""
+    def has_buffered(self, tp: TopicPartition) -> bool:
+        """Return whether fetched records of this partition wait in the buffer."""
         return self._fetcher is not None and tp in self._fetcher._records
 
-    def take_raised(self) -> list[TopicPartition]:
+    def pop_failed_partitions(self) -> list[TopicPartition]:
         """Remove and return the partitions whose records raised an error in ``getmany``. They are fetched again."""
-        found = self._buffers.raised()
-        for tp in found:
+        failed = self._buffers.failed_partitions()
+        for tp in failed:
             del self._buffers[tp]
             self._fetcher._notify(self._fetcher._wait_consume_future)
-        return found
+        return failed
 
-    async def end(self, seconds: float) -> None:
+    async def leave_and_close(self, seconds: float) -> None:
         """Leave the group and close, within this time. Connections that do not answer are cut."""
         stopping = asyncio.create_task(self.stop(), name="streamfw leaving the group")
         try:
@@ -340,14 +353,14 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
                 await asyncio.wait([stopping], timeout=seconds / 4)
         finally:
             if not stopping.done() or stopping.cancelled() or stopping.exception() is not None:
-                # The server is away; it removes the member after the session timeout.
-                await self._cut(stopping, seconds / 4)
+                # The server is unreachable; it removes the member after the session timeout.
+                await self._force_close(stopping, seconds / 4)
 
     async def _leave_at_once(self, seconds: float) -> None:
         """Leave the group over another connection. ``stop`` waits for a join that is under way, and the join waits for
         the slowest member. If the member did not leave, the whole group would wait for its session timeout."""
         coordinator = self._coordinator
-        if coordinator is None or coordinator.coordinator_id is None or not coordinator.member_id or self._static:
+        if coordinator is None or coordinator.coordinator_id is None or not coordinator.member_id or self._is_static:
             return
         request = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)
         try:
@@ -356,7 +369,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         except (KafkaError, OSError, TimeoutError) as error:
             log.info("leaving group %r: %r", coordinator.group_id, error)
 
-    async def _cut(self, stopping: asyncio.Future[None], seconds: float) -> None:
+    async def _force_close(self, stopping: asyncio.Future[None], seconds: float) -> None:
+        """Cancel the tasks of aiokafka and close its connections, because ``stop`` has failed or hangs."""
         self._closed = True
         tasks = [stopping, *_tasks_of(self._coordinator), *_tasks_of(self._fetcher)]
         for task in tasks:
@@ -368,12 +382,13 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
                 task.exception()  # so that asyncio does not report it
 
 
-def _tasks_of(part: Any) -> Sequence[asyncio.Task[Any]]:
+def _tasks_of(component: Any) -> Sequence[asyncio.Task[Any]]:
+    """Return the running tasks of aiokafka's coordinator or fetcher."""
     names = ("_coordination_task", "_heartbeat_task", "_commit_refresh_task", "_fetch_task")
-    found = [getattr(part, name, None) for name in names]
+    tasks = [getattr(component, name, None) for name in names]
     # A fetcher's open requests.
-    found += getattr(part, "_pending_tasks", ())
-    return [task for task in found if isinstance(task, asyncio.Task) and not task.done()]
+    tasks += getattr(component, "_pending_tasks", ())
+    return [task for task in tasks if isinstance(task, asyncio.Task) and not task.done()]
 
 
 VERSION: str = aiokafka.__version__

@@ -11,97 +11,116 @@ from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 from aiokafka.errors import KafkaError
 
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw_kafka.errors import translated
+from streamfw_kafka.errors import translate_error
 from streamfw_kafka.private import CONSUMING
 from streamfw_kafka.settings import Settings, client_arguments
 
-from .buffers import Buffers
-from .clients import throttled, use_links
+from .buffers import FetchBuffers
+from .clients import longest_throttle, use_links
 from .nodes import Nodes
 from .undecodable_headers import tolerate_undecodable_headers
 
 Spans: TypeAlias = "Mapping[TopicPartition, tuple[int, int]]"
 """The first offset of each partition, and the offset to stop before."""
 
-_MOST: Final = 500  # records per read
-_PATIENCE: Final = 500  # milliseconds per read
-_CLOSE: Final = 5.0
+_MAX_RECORDS_PER_POLL: Final = 500
+_POLL_TIMEOUT_MS: Final = 500
+_CLOSE_TIMEOUT_SECONDS: Final = 5.0
 
 
-class Reader:
-    """Created by `reading`."""
+class LogReader:
+    """Reads a range of offsets in each of some partitions. Created by `reading`."""
 
     def __init__(self, consumer: AIOKafkaConsumer, spans: Spans, settings: Settings) -> None:
         self._consumer = consumer
         self._spans = dict(spans)
-        self._next = {tp: first for tp, (first, _) in spans.items()}
+        self._next_offsets = {tp: start for tp, (start, _) in spans.items()}
         self._timeout = 2 * settings.request_timeout
 
-    def leave(self, tp: TopicPartition) -> None:
+    def stop_partition(self, tp: TopicPartition) -> None:
         """Stop reading this partition."""
         self._spans.pop(tp, None)
 
-    async def some(self) -> list[Any]:
+    async def next_records(self) -> list[Any]:
         """Return the next records (aiokafka's), in order within each partition. Empty at the end.
 
         Raises a `BrokerError`, also if nothing arrives for twice `request_timeout`.
         """
         try:
-            async with asyncio.timeout(self._timeout) as limit:
-                while left := [tp for tp in self._spans if await self._consumer.position(tp) < self._spans[tp][1]]:
-                    found = await self.poll(left)
-                    if records := [r for tp, some in found.items() for r in some if r.offset < self._spans[tp][1]]:
+            async with asyncio.timeout(self._timeout) as timeout:
+                while unfinished := [
+                    tp for tp in self._spans if await self._consumer.position(tp) < self._spans[tp][1]
+                ]:
+                    by_partition = await self.poll(unfinished)
+                    if records := [
+                        record
+                        for tp, polled in by_partition.items()
+                        for record in polled
+                        if record.offset < self._spans[tp][1]
+                    ]:
                         return records
-                    if pause := throttled(self._consumer._client):
-                        limit.reschedule(asyncio.get_running_loop().time() + pause + self._timeout)
+                    if throttle := longest_throttle(self._consumer._client):
+                        timeout.reschedule(asyncio.get_running_loop().time() + throttle + self._timeout)
         except (KafkaError, TimeoutError) as error:
-            raise self._failed(error) from error
+            raise self._read_error(error) from error
         return []
 
-    def _failed(self, error: Exception) -> BrokerError:
+    def _read_error(self, error: Exception) -> BrokerError:
         topics = sorted({tp.topic for tp in self._spans})
-        return translated(error, f"reading {', '.join(map(repr, topics))}")
+        return translate_error(error, f"reading {', '.join(map(repr, topics))}")
 
-    async def poll(self, partitions: Sequence[TopicPartition], most: int = _MOST) -> dict[TopicPartition, list[Any]]:
+    async def poll(
+        self, partitions: Sequence[TopicPartition], max_records: int = _MAX_RECORDS_PER_POLL
+    ) -> dict[TopicPartition, list[Any]]:
         """Return the records that arrive within a moment. Raises a `BrokerError`."""
         try:
-            found: dict[TopicPartition, list[Any]] = await self._consumer.getmany(
-                *partitions, timeout_ms=_PATIENCE, max_records=most
+            by_partition: dict[TopicPartition, list[Any]] = await self._consumer.getmany(
+                *partitions, timeout_ms=_POLL_TIMEOUT_MS, max_records=max_records
             )
         except UnicodeDecodeError:
             # An undecodable header name: happens once per process, and loses what the call had taken.
             tolerate_undecodable_headers()
             for tp in partitions:
-                self._consumer.seek(tp, self._next[tp])
+                self._consumer.seek(tp, self._next_offsets[tp])
             return {}
         except KafkaError as error:
-            raise self._failed(error) from error
-        self._next |= {tp: some[-1].offset + 1 for tp, some in found.items()}
-        return found
+            raise self._read_error(error) from error
+        self._next_offsets |= {tp: records[-1].offset + 1 for tp, records in by_partition.items()}
+        return by_partition
 
 
-def _with_places(tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
+def _to_consumer_records(tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
     """Return records that know their partition. Those of the oldest message format have no time, and get the time 0."""
     return [
         ConsumerRecord(
-            *tp, r.offset, max(0, r.timestamp or 0), r.timestamp_type, r.key, r.value, r.checksum,
-            -1 if r.key is None else len(r.key), -1 if r.value is None else len(r.value), tuple(r.headers),
+            *tp,
+            record.offset,
+            max(0, record.timestamp or 0),
+            record.timestamp_type,
+            record.key,
+            record.value,
+            record.checksum,
+            -1 if record.key is None else len(record.key),
+            -1 if record.value is None else len(record.value),
+            tuple(record.headers),
         )
-        for r in records
-    ]  # fmt: skip
+        for record in records
+    ]
 
 
 @asynccontextmanager
-async def reading(nodes: Nodes, spans: Spans, wait: float = 0.1) -> AsyncIterator[Reader]:
-    """Read these partitions. Deleted records are left out. The server may wait `wait` seconds for new ones. Raises a
-    `BrokerError`."""
+async def reading(nodes: Nodes, spans: Spans, fetch_wait: float = 0.1) -> AsyncIterator[LogReader]:
+    """Yield a reader of these spans, and close it afterwards.
+
+    Deleted records are left out. The server may wait `fetch_wait` seconds for new ones. Raises a `BrokerError`.
+    """
     CONSUMING.require()
     settings = nodes.settings
     consumer = AIOKafkaConsumer(
         group_id=None,
         auto_offset_reset="earliest",
         isolation_level=settings.isolation,
-        fetch_max_wait_ms=round(wait * 1000),
+        fetch_max_wait_ms=round(fetch_wait * 1000),
         **client_arguments(settings),
     )
     use_links(consumer._client, nodes)
@@ -110,22 +129,22 @@ async def reading(nodes: Nodes, spans: Spans, wait: float = 0.1) -> AsyncIterato
             async with asyncio.timeout(settings.connect_timeout):
                 await consumer.start()
         except (KafkaError, OSError, TimeoutError) as error:
-            raise translated(error, "connecting to read a topic") from error
-        consumer._fetcher._records = Buffers(_with_places)
+            raise translate_error(error, "connecting to read a topic") from error
+        consumer._fetcher._records = FetchBuffers(_to_consumer_records)
         consumer.assign(list(spans))
-        for tp, (first, _) in spans.items():
-            consumer.seek(tp, first)
-        yield Reader(consumer, spans, settings)
+        for tp, (start, _) in spans.items():
+            consumer.seek(tp, start)
+        yield LogReader(consumer, spans, settings)
     finally:
         # `stop` repeats the error of a failed fetch, which concerns only the caller.
-        await asyncio.wait([nodes.tasks.call("closing a reader", consumer.stop())], timeout=_CLOSE)
+        await asyncio.wait([nodes.tasks.call("closing a reader", consumer.stop())], timeout=_CLOSE_TIMEOUT_SECONDS)
 
 
 async def record_at(nodes: Nodes, tp: TopicPartition, offset: int) -> Any | None:
     """Return one record, or None if it cannot be read any more."""
     try:
         async with reading(nodes, {tp: (offset, offset + 1)}) as reader:
-            found = await reader.some()
+            records = await reader.next_records()
     except BrokerUnavailable:
         return None
-    return found[0] if found else None
+    return records[0] if records else None

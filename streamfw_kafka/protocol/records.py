@@ -20,39 +20,44 @@ NOT_BEFORE: Final = "streamfw-not-before"
 Pairs: TypeAlias = "list[tuple[str, bytes | None]]"
 
 
-def encoded(message: Outgoing) -> tuple[bytes | None, Pairs]:
+def encode_key_and_headers(message: Outgoing) -> tuple[bytes | None, Pairs]:
     """Return key and headers of a message as a record holds them. Surrogate escapes become the original bytes again.
 
     Raises `ValueError`, which says what cannot be encoded.
     """
-    what = "key"
+    field = "key"  # `field` and `text` follow the value that is being encoded, for the error message
     text = message.key
     try:
         key = None if text is None else text.encode("utf-8", "surrogateescape")
         pairs = [*message.headers.pairs]
-        what = "header name"
+        field = "header name"
         for text, _ in pairs:
             if not text.isascii():
-                pairs = [(_name(text := name), value) for name, value in pairs]
+                pairs = [(_header_name(text := name), value) for name, value in pairs]
                 break
-        what = "message id"
+        field = "message id"
         text = message.message_id
         if text:
             pairs.insert(0, (MESSAGE_ID, text.encode("utf-8", "surrogateescape")))
     except UnicodeEncodeError:
-        raise ValueError(f"the {what} {text!r} has lone surrogates, which are no text") from None
+        raise ValueError(f"the {field} {text!r} has lone surrogates, which are no text") from None
     return key, pairs
 
 
-def number_in(headers: Headers, name: str, least: int) -> int:
-    """Return a header's number, or `least` if it cannot be read. Anybody may write to a topic."""
+def number_in(headers: Headers, name: str, minimum: int) -> int:
+    """Return a header's number, but at least `minimum`.
+
+    Also return that if it is unreadable, because any client may write it.
+    """
     value = headers.raw(name)
-    return max(least, int(value)) if value is not None and value.isdigit() and len(value) < 19 else least
+    return max(minimum, int(value)) if value is not None and value.isdigit() and len(value) < 19 else minimum
 
 
 class EscapedName(str):
-    """A header name that is not valid UTF-8. aiokafka's record builder in C raises `TypeError` for it. The builder in
-    Python asks it for its bytes."""
+    """A header name that is not valid UTF-8. aiokafka's record builder in C raises `TypeError` for it.
+
+    The builder in Python calls its `encode`.
+    """
 
     __slots__ = ()
 
@@ -61,7 +66,8 @@ class EscapedName(str):
         return str.encode(self, "utf-8", "surrogateescape")
 
 
-def _name(text: str) -> str:
+def _header_name(text: str) -> str:
+    """Return a header name, as an `EscapedName` if it has surrogate escapes."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -86,7 +92,7 @@ def message_id_of(record: Any) -> str:
 
 
 def message_id_in(pairs: Sequence[tuple[str, bytes | None]], tp: tuple[str, int], offset: int) -> str:
-    """Return the message id of the record with these headers, at this place."""
+    """Return the message id of the record with these headers, at this position."""
     for name, value in pairs:
         if name == MESSAGE_ID:
             if value:
@@ -98,15 +104,16 @@ def message_id_in(pairs: Sequence[tuple[str, bytes | None]], tp: tuple[str, int]
 
 def visible_headers(pairs: Sequence[tuple[str, bytes | None]]) -> Headers:
     """Return a record's headers without the message id."""
-    for place, (name, _) in enumerate(pairs):
+    for index, (name, _) in enumerate(pairs):
         if name == MESSAGE_ID:
-            return Headers.of((*pairs[:place], *pairs[place + 1 :]))
+            return Headers.of((*pairs[:index], *pairs[index + 1 :]))
     return Headers.of(tuple(pairs))
 
 
-_M: Final = 0x5BD1E995
-_32: Final = 0xFFFFFFFF
-_WORDS: Final = [struct.Struct(f"<{count}I").unpack_from for count in range(64)]
+_MURMUR_FACTOR: Final = 0x5BD1E995
+_MASK_32: Final = 0xFFFFFFFF
+# Precompiled, by the number of 32-bit words.
+_UNPACK_WORDS: Final = [struct.Struct(f"<{count}I").unpack_from for count in range(64)]
 
 
 def murmur2(key: bytes) -> int:
@@ -116,16 +123,16 @@ def murmur2(key: bytes) -> int:
     length = len(key)
     words = length >> 2
     h = 0x9747B28C ^ length
-    for k in _WORDS[words](key) if words < 64 else struct.unpack_from(f"<{words}I", key):
-        k = k * _M & _32
-        h = (h * _M ^ (k ^ k >> 24) * _M) & _32
-    if rest := key[words * 4 :]:
-        h = (h ^ int.from_bytes(rest, "little")) * _M & _32
-    h = (h ^ h >> 13) * _M & _32
+    for k in _UNPACK_WORDS[words](key) if words < 64 else struct.unpack_from(f"<{words}I", key):
+        k = k * _MURMUR_FACTOR & _MASK_32
+        h = (h * _MURMUR_FACTOR ^ (k ^ k >> 24) * _MURMUR_FACTOR) & _MASK_32
+    if tail := key[words * 4 :]:
+        h = (h ^ int.from_bytes(tail, "little")) * _MURMUR_FACTOR & _MASK_32
+    h = (h ^ h >> 13) * _MURMUR_FACTOR & _MASK_32
     return h ^ h >> 15
 
 
-class _Murmur2s(dict[bytes, int]):
+class _Murmur2Cache(dict[bytes, int]):
     """Remembers the hashes of recent keys, unless they are long."""
 
     def __missing__(self, key: bytes) -> int:
@@ -138,7 +145,7 @@ class _Murmur2s(dict[bytes, int]):
 
 
 KEY_HASHES: Final[dict[str, tuple[Callable[[bytes], int], int]]] = {
-    "murmur2": (_Murmur2s().__getitem__, 0x7FFFFFFF),
-    "crc32": (zlib.crc32, _32),
+    "murmur2": (_Murmur2Cache().__getitem__, 0x7FFFFFFF),
+    "crc32": (zlib.crc32, _MASK_32),
 }
 """The hash of each partitioner, and the bits of it that count. These modulo the number of partitions select one."""

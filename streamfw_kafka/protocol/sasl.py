@@ -18,11 +18,11 @@ from streamfw_kafka.settings import Settings
 
 from .requests import SaslAuthenticateRequest, SaslHandShakeRequest
 
-_AUTHENTICATE: Final = 36  # the key of the request
+_SASL_AUTHENTICATE_API_KEY: Final = 36
 
 
 def _has_no_secret(record: logging.LogRecord) -> bool:
-    return all(getattr(argument, "API_KEY", None) != _AUTHENTICATE for argument in record.args or ())
+    return all(getattr(argument, "API_KEY", None) != _SASL_AUTHENTICATE_API_KEY for argument in record.args or ())
 
 
 logging.getLogger("aiokafka.conn").addFilter(_has_no_secret)  # it logs whole requests at level DEBUG
@@ -62,8 +62,8 @@ async def log_in(
     elif settings.sasl == "OAUTHBEARER":  # RFC 7628: any answer but an empty one is a refusal
         fields = "\1".join(("n,,", f"auth=Bearer {secret}", *settings.extensions))
         if refusal := await exchange(f"{fields}\1\1".encode()):
-            said = without_token(refusal.decode(errors="replace"))
-            raise SaslAuthenticationFailed(f"the token was refused: {said[:200]}")
+            server_message = without_token(refusal.decode(errors="replace"))
+            raise SaslAuthenticationFailed(f"the token was refused: {server_message[:200]}")
     else:
         scram = ScramAuthenticator(
             loop=asyncio.get_running_loop(),
@@ -71,7 +71,7 @@ async def log_in(
             sasl_plain_password=secret,
             sasl_mechanism=settings.sasl,
         )
-        answer = None
-        while (step := await scram.step(answer)) is not None:
-            answer = await exchange(step[0])
+        challenge = None
+        while (step := await scram.step(challenge)) is not None:
+            challenge = await exchange(step[0])
     return lifetime

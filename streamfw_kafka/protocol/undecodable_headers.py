@@ -20,7 +20,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.record.util import decode_varint
 
 _LENGTH_AT: Final = 8  # a batch starts with its first offset (8 bytes) and the length of the rest (4 bytes)
-_OVERHEAD: Final = 12
+_UNCOUNTED_BYTES: Final = 12  # those two fields, which the length does not count
 
 
 def tolerate_undecodable_headers() -> None:
@@ -29,7 +29,7 @@ def tolerate_undecodable_headers() -> None:
     fetcher.MemoryRecords = TolerantRecords
 
 
-class Record(msgspec.Struct, gc=False):
+class DecodedRecord(msgspec.Struct, gc=False):
     """The same fields as aiokafka's record."""
 
     offset: int
@@ -47,12 +47,12 @@ class TolerantRecords:
     def __init__(self, data: bytes) -> None:
         self._data = data
         self._records = MemoryRecords(data)
-        self._at = 0
+        self._position = 0
 
     def has_next(self) -> bool:
         """Return whether there is another batch."""
-        there: bool = self._records.has_next()
-        return there
+        has_more: bool = self._records.has_next()
+        return has_more
 
     def size_in_bytes(self) -> int:
         """Return the size of all batches."""
@@ -63,13 +63,13 @@ class TolerantRecords:
         batch = self._records.next_batch()
         if batch is None:
             return None
-        (length,) = struct.unpack_from(">i", self._data, self._at + _LENGTH_AT)
-        start = self._at
-        self._at = self._at + _OVERHEAD + length
-        return _Batch(batch, memoryview(self._data)[start : self._at])
+        (length,) = struct.unpack_from(">i", self._data, self._position + _LENGTH_AT)
+        start = self._position
+        self._position = self._position + _UNCOUNTED_BYTES + length
+        return _TolerantBatch(batch, memoryview(self._data)[start : self._position])
 
 
-class _Batch:
+class _TolerantBatch:
     """A batch of aiokafka that reads its records with escapes where needed."""
 
     def __init__(self, batch: Any, data: memoryview) -> None:
@@ -83,11 +83,12 @@ class _Batch:
         return next(self._batch)
 
     def __iter__(self) -> Iterator[Any]:
-        read = 0
+        """Yield aiokafka's records. After an undecodable name, decode the remaining ones in Python."""
+        yielded = 0
         try:
             for record in self._batch:
                 yield record
-                read += 1
+                yielded += 1
         except UnicodeDecodeError:
             pass
         except CorruptRecordException as error:  # aiokafka without its C extension
@@ -95,39 +96,41 @@ class _Batch:
                 raise
         else:
             return
-        yield from itertools.islice(_read(self._bytes), read, None)
+        yield from itertools.islice(_decode_records(self._bytes), yielded, None)
 
 
-def _read(data: memoryview) -> Iterator[Record]:
+def _decode_records(data: memoryview) -> Iterator[DecodedRecord]:
     """Yield the records of a batch (Kafka documentation, "Message Format")."""
     batch = default_records._DefaultRecordBatchPy(data)
     batch._maybe_uncompress()
     buffer = batch._buffer
-    at = batch._pos
+    position = batch._pos
     count = batch._num_records
-    appended = batch.max_timestamp if batch.timestamp_type == batch.LOG_APPEND_TIME else None
+    append_time = batch.max_timestamp if batch.timestamp_type == batch.LOG_APPEND_TIME else None
 
-    def number() -> int:
-        nonlocal at
-        value, at = decode_varint(buffer, at)
+    def read_varint() -> int:
+        nonlocal position
+        value, position = decode_varint(buffer, position)
         return int(value)
 
-    def some() -> bytes | None:
-        nonlocal at
-        length = number()
+    def read_bytes() -> bytes | None:
+        nonlocal position
+        length = read_varint()
         if length < 0:
             return None
-        start = at
-        at = at + length
-        return bytes(buffer[start:at])
+        start = position
+        position = position + length
+        return bytes(buffer[start:position])
 
     for _ in range(count):
-        number()  # length
-        number()  # attributes, unused
-        time = number()
-        offset = number()
-        key = some()
-        value = some()
-        headers = [((some() or b"").decode("utf-8", "surrogateescape"), some()) for _ in range(number())]
-        stamp = batch.first_timestamp + time if appended is None else appended
-        yield Record(batch.base_offset + offset, stamp, batch.timestamp_type, key, value, headers)
+        read_varint()  # length
+        read_varint()  # attributes, unused
+        time_delta = read_varint()
+        offset_delta = read_varint()
+        key = read_bytes()
+        value = read_bytes()
+        headers = [
+            ((read_bytes() or b"").decode("utf-8", "surrogateescape"), read_bytes()) for _ in range(read_varint())
+        ]
+        timestamp = batch.first_timestamp + time_delta if append_time is None else append_time
+        yield DecodedRecord(batch.base_offset + offset_delta, timestamp, batch.timestamp_type, key, value, headers)

@@ -1,1 +1,1 @@
-"""Publishing to Kafka: an idempotent producer with one answer per message."""
+"""Publishing to Kafka: an idempotent producer with one result per message."""

@@ -1,4 +1,8 @@
-"""The state of publishing: calls that wait, batches, and the topics and partitions they go to."""
+"""The state of publishing: calls that wait, batches, and the topics and partitions they go to.
+
+`KafkaPublisher` creates the calls and the topics. `BatchSender` fills and sends the batches, and its module explains
+how.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +18,38 @@ from streamfw_kafka.admin.cluster import Leaders
 BATCH_BYTES: Final = 128 * 1024
 """The size of a batch with several records. Measured: with 16 KiB a call of 1,000 messages costs a fifth more, and more
 than 128 KiB gains nothing."""
-_LAST_EPOCH: Final = 2**15 - 1
-_OPEN: Final = 1.0  # seconds; a record that joins later would have less than its full time
+_MAX_PRODUCER_EPOCH: Final = 2**15 - 1
+_BATCH_OPEN_SECONDS: Final = 1.0  # a record that joins later would have less than its full timeout
 
 
 class PublishCall:
-    """One call of publish. `done` is set when each of its messages has an answer."""
+    """One call of publish.
 
-    __slots__ = ("done", "errors", "left")
+    `done` is set when each of its messages has a result. `errors` are by the message's index.
+    """
+
+    __slots__ = ("done", "errors", "pending")
 
     def __init__(self, count: int) -> None:
-        self.left = count
+        self.pending = count
         self.errors: dict[int, PublishError] | None = None
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def answer(self, index: int, error: PublishError) -> None:
+    def set_error(self, index: int, error: PublishError) -> None:
         """Set the error of one message."""
         if self.errors is None:
             self.errors = {}
         self.errors[index] = error
-        self.count()
+        self.count_finished()
 
-    def count(self) -> None:
-        """Count one answered message."""
-        self.left -= 1
-        if not self.left and not self.done.done():
+    def count_finished(self) -> None:
+        """Count one message that has its result."""
+        self.pending -= 1
+        if not self.pending and not self.done.done():
             self.done.set_result(None)
 
 
-Entry: TypeAlias = "tuple[PublishCall, int, Outgoing]"
+PendingMessage: TypeAlias = "tuple[PublishCall, int, Outgoing]"  # the call, the message's index in it, and the message
 
 
 class ProducerIdentity(NamedTuple):
@@ -53,18 +60,23 @@ class ProducerIdentity(NamedTuple):
 
     def next_epoch(self) -> ProducerIdentity | None:
         """Return the next epoch of this id, or None after the last one. The server accepts it without a request."""
-        return ProducerIdentity(self.number, self.epoch + 1) if self.epoch < _LAST_EPOCH else None
+        return ProducerIdentity(self.number, self.epoch + 1) if self.epoch < _MAX_PRODUCER_EPOCH else None
 
 
-class Batch:
-    """Records for one partition. `data` is built once, when the sequence number is known."""
+class RecordBatch:
+    """Records for one partition. Times are loop time.
 
-    __slots__ = ("builder", "data", "deadline", "entries", "identity", "maybe_stored", "sequence", "until")
+    - `open_until`: when it stops accepting records. `deadline`: when its publishers get a timeout.
+    - `data` is built once, when `identity` and `sequence` are known.
+    - `maybe_stored`: it was sent without a definite response.
+    """
+
+    __slots__ = ("builder", "data", "deadline", "entries", "identity", "maybe_stored", "open_until", "sequence")
 
     def __init__(self, builder: Any, now: float, deadline: float) -> None:
         self.builder = builder
-        self.entries: list[Entry] = []
-        self.until = now + _OPEN
+        self.entries: list[PendingMessage] = []
+        self.open_until = now + _BATCH_OPEN_SECONDS
         self.deadline = deadline
         self.data: bytearray | None = None
         self.identity: ProducerIdentity | None = None
@@ -75,42 +87,52 @@ class Batch:
 class SendQueue:
     """The batches that wait for one partition.
 
-    - `active`: whether it is scheduled, being sent or paused.
-    - `pause`: seconds to wait after a failure (0: none), and `error_before` that failure.
+    - `is_active`: whether it is scheduled, being sent or in its backoff.
+    - `sequence`: the next sequence number under `identity`.
+    - `backoff`: seconds to wait after a failure (0: none). `last_error`: that failure.
     """
 
-    __slots__ = ("active", "batches", "error_before", "identity", "partition", "pause", "sequence", "target")
+    __slots__ = ("backoff", "batches", "identity", "is_active", "last_error", "partition", "sequence", "target")
 
     def __init__(self, target: TargetTopic, partition: int) -> None:
         self.target = target
         self.partition = partition
-        self.batches: deque[Batch] = deque()
-        self.active = False
+        self.batches: deque[RecordBatch] = deque()
+        self.is_active = False
         self.identity: ProducerIdentity | None = None
         self.sequence = 0
-        self.pause = 0.0
-        self.error_before: BrokerError | None = None
+        self.backoff = 0.0
+        self.last_error: BrokerError | None = None
 
 
 class TargetTopic:
     """A topic that we publish to.
 
-    - `sticky`: the partition that gets records without a key at the moment.
-    - `limit`: the largest size of a batch, in bytes.
-    - `missing_since`: when the servers first said that the topic does not exist (None: it does).
-    - `deleted`: it does not exist any more.
+    - `sticky_partition`: the partition that gets records without a key at the moment.
+    - `max_batch_bytes`: the largest size of a batch, in bytes.
+    - `missing_since`: when the servers first reported that the topic does not exist (None: it does).
+    - `is_deleted`: it does not exist any more.
     """
 
-    __slots__ = ("deleted", "found_at", "leaders", "limit", "missing_since", "name", "queues", "sticky")
+    __slots__ = (
+        "found_at",
+        "is_deleted",
+        "leaders",
+        "max_batch_bytes",
+        "missing_since",
+        "name",
+        "queues",
+        "sticky_partition",
+    )
 
     def __init__(self, name: str, leaders: Leaders, now: float) -> None:
         self.name = name
         self.leaders = leaders
         self.found_at = now
         self.queues = [SendQueue(self, partition) for partition in range(len(leaders))]
-        self.sticky = random.randrange(len(leaders))
-        self.limit = BATCH_BYTES
-        self.deleted = False
+        self.sticky_partition = random.randrange(len(leaders))
+        self.max_batch_bytes = BATCH_BYTES
+        self.is_deleted = False
         self.missing_since: float | None = None
 
     def update(self, leaders: Leaders) -> None:
@@ -118,17 +140,17 @@ class TargetTopic:
         self.leaders = leaders
         self.missing_since = None
         self.queues += [SendQueue(self, partition) for partition in range(len(self.queues), len(leaders))]
-        if self.sticky >= len(leaders):  # the topic was recreated with fewer partitions
-            self.next_partition()
+        if self.sticky_partition >= len(leaders):  # the topic was recreated with fewer partitions
+            self.advance_sticky_partition()
 
     def leader(self, partition: int) -> int:
         """Return the number of the node that leads a partition, or -1."""
         return self.leaders[partition] if partition < len(self.leaders) else -1
 
-    def next_partition(self) -> None:
+    def advance_sticky_partition(self) -> None:
         """Send records without a key to the next partition that works."""
         count = len(self.leaders)
-        order = [(self.sticky + step) % count for step in range(1, count + 1)]
-        led = [partition for partition in order if self.leaders[partition] >= 0]
-        healthy = [partition for partition in led if not self.queues[partition].pause]
-        self.sticky = (healthy or led or order)[0]
+        order = [(self.sticky_partition + step) % count for step in range(1, count + 1)]
+        with_leader = [partition for partition in order if self.leaders[partition] >= 0]
+        healthy = [partition for partition in with_leader if not self.queues[partition].backoff]
+        self.sticky_partition = (healthy or with_leader or order)[0]

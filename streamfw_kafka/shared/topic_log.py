@@ -1,4 +1,10 @@
-"""A topic, opened for one shared reader. The journal has its position, and Kafka a copy; see `mirrors`."""
+"""A Kafka topic as the log of one shared reader. `SharedTopics` opens it.
+
+The group's position is in its journal, and Kafka stores a copy, the *mirror*; see `mirrors`. An *address* is a
+partition and an offset in one integer. A *survey* is one poll for new records, and a *scan* lists the key hashes of a
+range of addresses. A *term* is Kafka's leader epoch, which shows whether a partition has lost records that were
+scanned. A *chunk* is a fetched range of records.
+"""
 
 from __future__ import annotations
 
@@ -27,29 +33,30 @@ from streamfw.contracts.logs import (
     Survey,
     Unreadable,
     key_hash,
-    packed,
+    pack_int64s,
 )
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
-from streamfw_kafka.admin.groups import offsets_of, partitions_of
-from streamfw_kafka.admin.mirrors import Mirror, in_use, progress_in, read_mirrors, write_mirrors
-from streamfw_kafka.admin.topic_id import NO_ID, topic_id
+from streamfw_kafka.admin.groups import partitions_of, resolve_position
+from streamfw_kafka.admin.mirrors import Mirror, mirrors_in_use, progress_of_commit, read_mirrors, write_mirrors
+from streamfw_kafka.admin.topic_id import NO_ID, fetch_topic_id
 from streamfw_kafka.protocol import epochs
-from streamfw_kafka.protocol.finished import MOST, TEXTS, offsets_within
-from streamfw_kafka.protocol.link import Connector
+from streamfw_kafka.protocol.finished import MAX_MAPPED_OFFSETS, TEXT_LENGTH_LIMITS, offsets_within
+from streamfw_kafka.protocol.link import LinkConnector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
 from streamfw_kafka.protocol.requests import MetadataRequest
 from streamfw_kafka.topic import Topic
 
-from .chunks import CACHE, LARGE, SMALL, Chunk, Chunks
+from .chunks import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache
 
 log = logging.getLogger("streamfw.kafka")
 
-_KEPT: Final = 1.0  # seconds for which the topic's id, leaders and starts count as current
-_REST: Final = 30.0  # seconds until a partition is fetched again after a failure, which may take long
-_SHORT_MAP: Final = offsets_within(TEXTS[1] - 200)  # offsets that fit beside a mirror's other words on such a server
+_METADATA_TTL_SECONDS: Final = 1.0  # how long the topic's id, leaders and starts count as current
+_COOLDOWN_SECONDS: Final = 30.0  # until a partition is fetched again after a failure, which may take long
+# The offsets that fit beside a mirror's other words, on a server with a lower limit for the text of a commit.
+_REDUCED_MIRROR_OFFSETS: Final = offsets_within(TEXT_LENGTH_LIMITS[1] - 200)
 
 
 class TopicDelivery(SharedDelivery, gc=False, kw_only=True):
@@ -63,41 +70,44 @@ class TopicDelivery(SharedDelivery, gc=False, kw_only=True):
         return self.message_id == f"{self.name}-{self.partition}-{self.offset}"
 
 
-def _addresses(offsets: Mapping[TopicPartition, int]) -> dict[int, int]:
+def _addresses_by_partition(offsets: Mapping[TopicPartition, int]) -> dict[int, int]:
     return {tp.partition: (tp.partition << OFFSET_BITS) + offset for tp, offset in offsets.items()}
 
 
 class TopicLog(ReadableLog):
-    """See `ReadableLog`. Its epoch is the topic's id. It has its own connections, because its fetches wait."""
+    """A topic as a `ReadableLog`. Its epoch is the topic's id. It has its own connections, because its fetches wait."""
 
     outlives_store = True
 
-    def __init__(self, connector: Connector, topic: Topic, owner: Supervisor) -> None:
+    def __init__(self, connector: LinkConnector, topic: Topic, owner: Supervisor) -> None:
         settings = connector.settings
         self.name = topic.name
         self._topic = topic
         self._cluster = Cluster(settings, connector, owner)
-        self._chunks = Chunks(self._cluster, topic.name, settings.isolation == "read_committed")
+        self._chunks = ChunkCache(self._cluster, topic.name, settings.isolation == "read_committed")
         self.start = topic.start or "earliest"
-        self._patience = min(5.0, settings.request_timeout / 2)
+        self._max_wait_seconds = min(5.0, settings.request_timeout / 2)  # of a fetch that waits for new records
         self._loop = asyncio.get_running_loop()
-        self.epoch = NO_ID
-        self._refreshed = -math.inf
-        self._leaders: Sequence[int] = ()
-        self._starts: dict[int, int] = {}
-        self._ends: dict[int, int] = {}
+        self.epoch = NO_ID  # the topic's id
+        self._refreshed_at = -math.inf  # loop time of the last `_refresh`; -inf forces the next one
+        self._leaders: Sequence[int] = ()  # the leader's node id by partition, or -1 without a leader
+        self._starts: dict[int, int] = {}  # the first address by partition
+        self._ends: dict[int, int] = {}  # the end address by partition, as of the last survey
+        # By partition: the loop time at which its cooldown ends, and the error's text.
         self._unreadable: dict[int, tuple[float, str]] = {}
-        self._took: dict[TopicPartition, int] = {}
-        self._listed = MOST  # offsets that a mirror tells of
-        self._terms: Callable[[], Mapping[int, int]] = dict
-        self._check_due: dict[int, float] = {}  # when to ask about the epoch of a partition without new records
-        self._grown: Callable[[], None] | None = None
+        # Offsets taken over from the consumer group of the same name.
+        self._adopted_commits: dict[TopicPartition, int] = {}
+        self._max_mirror_offsets = MAX_MAPPED_OFFSETS  # how many offsets a mirror lists as finished or not
+        self._get_terms: Callable[[], Mapping[int, int]] = dict  # see `check_terms`
+        # By partition: the loop time at which to check its term, if it has no new records.
+        self._next_term_check: dict[int, float] = {}
+        self._on_growth: Callable[[], None] | None = None  # see `watch`
         self._tasks = owner.child()
 
     async def begin(self) -> None:
         """Connect, and find the `identity`. Raises `BrokerError`."""
         await partitions_of(self._cluster, self.name)
-        metadata = await self._cluster.nodes.ask(MetadataRequest([]), "asking for the cluster's id")
+        metadata = await self._cluster.nodes.send_request(MetadataRequest([]), "asking for the cluster's id")
         self.identity = f"kafka:{metadata.cluster_id}:{self.name}"
         await self._refresh()
 
@@ -106,236 +116,287 @@ class TopicLog(ReadableLog):
 
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
         cluster = self._cluster
-        found = {}
+        progress_by_origin = {}
         mirrors = await read_mirrors(cluster, group, self.name)
-        mirrors = {tp: one for tp, one in mirrors.items() if self.has_epoch(one.topic_id)}
+        mirrors = {tp: mirror for tp, mirror in mirrors.items() if self.has_epoch(mirror.topic_id)}
         try:
-            commits = await self._commits_of(group, is_new=not at)
+            commits = await self._consumer_group_commits(group, is_new=not at)
         except BrokerRefused as error:
             if not isinstance(error.__cause__, GroupAuthorizationFailedError):
                 raise
             log.warning("a consumer group's position in %r cannot be taken over: %s", self.name, error)
             commits = {}
-        self._took = {tp: offset for tp, (offset, _) in commits.items()}
-        if any(tp not in mirrors or mirrors[tp].took != offset for tp, offset in self._took.items()):
-            found["the commits of its consumer group"] = {tp: progress_in(*one) for tp, one in commits.items()}
-        if any(one.at > at for one in mirrors.values()):  # the store is outdated, or the group was forgotten
-            what = "the position that Kafka has for it" if in_use(mirrors) else WHERE_FORGOTTEN
-            found[what] = {tp: one.progress for tp, one in mirrors.items()}
-        ends = await cluster.ends(self.name) if found else {}
+        self._adopted_commits = {tp: offset for tp, (offset, _) in commits.items()}
+        if any(tp not in mirrors or mirrors[tp].took != offset for tp, offset in self._adopted_commits.items()):
+            progress_by_origin["the commits of its consumer group"] = {
+                tp: progress_of_commit(*commit) for tp, commit in commits.items()
+            }
+        if any(mirror.at > at for mirror in mirrors.values()):  # the store is outdated, or the group was forgotten
+            origin = "the position that Kafka has for it" if mirrors_in_use(mirrors) else WHERE_FORGOTTEN
+            progress_by_origin[origin] = {tp: mirror.progress for tp, mirror in mirrors.items()}
+        ends = await cluster.topic_ends(self.name) if progress_by_origin else {}
         return {
-            what: [
+            origin: [
                 Progress((tp.partition << OFFSET_BITS) + first, digits[: max(0, ends[tp] - first)])
-                for tp, (first, digits) in some.items()
+                for tp, (first, digits) in progress.items()
                 if tp in ends
             ]
-            for what, some in found.items()
+            for origin, progress in progress_by_origin.items()
         }
 
-    async def _commits_of(self, group: str, is_new: bool) -> dict[TopicPartition, tuple[int, str]]:
-        """Return the commits of the consumer group with this name. Reports what a shared reader cannot take over."""
+    async def _consumer_group_commits(self, group: str, is_new: bool) -> dict[TopicPartition, tuple[int, str]]:
+        """Return the offsets and texts that the consumer group with this name has committed for the topic.
+
+        Warns if that group still has members, or messages in its retry topic, which a shared reader cannot take over.
+        If the shared group `is_new`, such messages raise `BrokerRefused` instead.
+        """
         cluster = self._cluster
-        what = f"the consumer group {group!r} of {self.name!r}"
+        group_label = f"the consumer group {group!r} of {self.name!r}"
         commits = await cluster.committed_with_text(group)
-        retry = f"{self.name}.{group}.retry"
-        if retries := {tp: offset for tp, (offset, _) in commits.items() if tp.topic == retry}:
-            ends = await cluster.ends(retry)
-            if waiting := sum(max(0, ends.get(tp, 0) - offset) for tp, offset in retries.items()):
+        retry_topic = f"{self.name}.{group}.retry"
+        if retry_commits := {tp: offset for tp, (offset, _) in commits.items() if tp.topic == retry_topic}:
+            ends = await cluster.topic_ends(retry_topic)
+            if waiting := sum(max(0, ends.get(tp, 0) - offset) for tp, offset in retry_commits.items()):
                 text = (
-                    f"Kafka: {what} has up to {waiting} messages in {retry!r}, which a shared reader would never get: "
+                    f"Kafka: {group_label} has up to {waiting} messages in {retry_topic!r}, which a shared reader "
+                    "would never get: "
                     "let the former subscriber finish them, or skip them with `streamfw kafka seek --group "
-                    f"{group} --topic {retry} --to latest`"
+                    f"{group} --topic {retry_topic} --to latest`"
                 )
                 if is_new:
                     raise BrokerRefused(text)
                 log.warning("%s", text)
-        commits = {tp: one for tp, one in commits.items() if tp.topic == self.name}
-        members = (await cluster.group(group)).members if commits else ()
+        commits = {tp: commit for tp, commit in commits.items() if tp.topic == self.name}
+        members = (await cluster.describe_group(group)).members if commits else ()
         if any(tp.topic == self.name for member in members for tp in member.partitions):
-            log.warning("%s still has members: until they stop, the shared reader handles their messages too", what)
+            log.warning(
+                "%s still has members: until they stop, the shared reader handles their messages too", group_label
+            )
         return commits
 
     async def report(
         self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:
+        """Store the group's progress in Kafka as its mirror.
+
+        If the server refuses so long a text, list fewer offsets.
+        """
         until = math.ceil(time.time() + seconds * bool(readers))
         mirrors = {}
         for partition, (first, digits) in progress().items():
             if partition < len(self._leaders):
                 tp = TopicPartition(self.name, partition)
-                offsets = Progress(first & OFFSET_MASK, digits[: self._listed])
-                mirrors[tp] = Mirror(offsets, self.epoch, at, readers, until, self._took.get(tp, -1))
+                offsets = Progress(first & OFFSET_MASK, digits[: self._max_mirror_offsets])
+                mirrors[tp] = Mirror(offsets, self.epoch, at, readers, until, self._adopted_commits.get(tp, -1))
         try:
             await write_mirrors(self._cluster, group, mirrors)
         except BrokerError as error:
-            too_long = isinstance(error.__cause__, OffsetMetadataTooLargeError | InvalidCommitOffsetSizeError)
-            if not too_long or self._listed == _SHORT_MAP:
+            is_too_long = isinstance(error.__cause__, OffsetMetadataTooLargeError | InvalidCommitOffsetSizeError)
+            if not is_too_long or self._max_mirror_offsets == _REDUCED_MIRROR_OFFSETS:
                 raise
-            self._listed = _SHORT_MAP
+            self._max_mirror_offsets = _REDUCED_MIRROR_OFFSETS
             await self.report(group, progress, at, readers, seconds)
 
     def watch(self, grown: Callable[[], None]) -> None:
-        self._grown = grown
+        self._on_growth = grown
 
-    async def _watch(self, leader: int, grown: Callable[[], None]) -> Pause:
-        """Wait for the first record behind the last survey."""
+    async def _wait_for_records(self, leader: int, on_growth: Callable[[], None]) -> StepResult:
+        """Wait until a partition of `leader` has a record beyond the last survey, and then call `on_growth`."""
         try:
-            while ends := {p: end & OFFSET_MASK for p, end in self._ends.items() if leader in self._leaders[p : p + 1]}:
-                if await self._chunks.wait(leader, ends, self._patience):
+            while ends := {
+                index: end & OFFSET_MASK
+                for index, end in self._ends.items()
+                if leader in self._leaders[index : index + 1]
+            }:
+                if await self._chunks.wait_for_records(leader, ends, self._max_wait_seconds):
                     break
         except BrokerError:  # the survey reports it
-            self._refreshed = -math.inf  # the topic may have been deleted, and be back before the next survey
-            self._check_due.clear()
-            await asyncio.sleep(_KEPT)
-        grown()
+            self._refreshed_at = -math.inf  # the topic may have been deleted, and be back before the next survey
+            self._next_term_check.clear()
+            await asyncio.sleep(_METADATA_TTL_SECONDS)
+        on_growth()
         return DONE
 
     def cache_for(self, unfinished: Callable[[], set[int]]) -> None:
-        self._chunks.unfinished = unfinished
+        self._chunks.unfinished_addresses = unfinished
 
     def check_terms(self, terms: Callable[[], Mapping[int, int]]) -> None:
-        self._terms = terms
+        self._get_terms = terms
 
     def forget(self) -> None:
         self._chunks.clear()
         self._unreadable.clear()
-        self._refreshed = -math.inf
+        self._refreshed_at = -math.inf
 
-    def _led(self) -> list[TopicPartition]:
+    def _partitions_with_leader(self) -> list[TopicPartition]:
         return [TopicPartition(self.name, partition) for partition, node in enumerate(self._leaders) if node >= 0]
 
     async def _refresh(self) -> None:
+        """Read the topic's leaders, id and first addresses again. Raises `BrokerUnavailable` if it does not exist."""
         cluster = self._cluster
         self._leaders = await cluster.leaders(self.name, fresh=True) or ()
         if not self._leaders:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} does not exist any more")
-        self.epoch = await topic_id(cluster, self.name)
-        self._starts = await self._bounds(cluster.earliest(self._led()))
-        self._refreshed = self._loop.time()
+        self.epoch = await fetch_topic_id(cluster, self.name)
+        self._starts = await self._await_addresses(cluster.earliest_offsets(self._partitions_with_leader()))
+        self._refreshed_at = self._loop.time()
 
-    async def _bounds(self, asking: Awaitable[Mapping[TopicPartition, int]]) -> dict[int, int]:
-        """Return offsets as addresses. A deleted topic is an outage, because it may be created again."""
+    async def _await_addresses(self, request: Awaitable[Mapping[TopicPartition, int]]) -> dict[int, int]:
+        """Await a request for offsets, and return them as addresses by partition.
+
+        A deleted topic is an outage, because it may be created again.
+        """
         try:
-            return _addresses(await asking)
+            return _addresses_by_partition(await request)
         except MissingTopic as error:
-            self._refreshed = -math.inf
+            self._refreshed_at = -math.inf
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} was deleted") from error
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
-        terms = self._terms() if most else {}  # before any wait, so that they belong to `positions`
-        if self._loop.time() > self._refreshed + _KEPT or epoch != self.epoch:
+        """Read the partitions' bounds, scan their new records, and check for lost ones; see `ReadableLog.survey`."""
+        terms = self._get_terms() if most else {}  # before any wait, so that they belong to `positions`
+        if self._loop.time() > self._refreshed_at + _METADATA_TTL_SECONDS or epoch != self.epoch:
             await self._refresh()
         starts = self._starts
-        ends = await self._bounds(self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
+        ends = await self._await_addresses(
+            self._cluster.latest_offsets([TopicPartition(self.name, partition) for partition in starts])
+        )
         self._ends = ends
         survey = Survey([(starts[partition], end) for partition, end in ends.items()])
         if not self.has_epoch(epoch):
             terms = {}
-        if self._grown is not None:
-            if reused := await self._reused({at: term for at, term in terms.items() if self._is_behind_end(at)}):
+        if self._on_growth is not None:
+            if reused := await self._find_reused_addresses(
+                {address: term for address, term in terms.items() if self._is_past_end(address)}
+            ):
                 return Survey(survey.bounds, reused=reused)
-            if restart := await self._restart(positions, epoch):
+            if restart := await self._restart_addresses(positions, epoch):
                 return Survey(survey.bounds, restart=(self.epoch, restart))
             for leader in set(self._leaders) - {-1}:
-                self._tasks.repeat(f"waiting for records of node {leader}", partial(self._watch, leader, self._grown))
+                self._tasks.repeat(
+                    f"waiting for records of node {leader}", partial(self._wait_for_records, leader, self._on_growth)
+                )
         if most:
             survey.scans.extend(await self._scan_unread(positions, starts, ends, most))
-        survey.reused = await self._reused(self._doubtful(terms, survey.scans))
-        self.window = CACHE / 2 / self._chunks.record_size
-        survey.problem = self._problem()
+        survey.reused = await self._find_reused_addresses(self._terms_to_check(terms, survey.scans))
+        self.window = CACHE_BYTES / 2 / self._chunks.average_record_bytes
+        survey.problem = self._describe_problem()
         return survey
 
     async def _scan_unread(
         self, positions: Mapping[int, int], starts: Mapping[int, int], ends: Mapping[int, int], most: int
     ) -> list[Scan]:
         """Scan at most `most` offsets of each readable partition that has records beyond its position."""
-        firsts = []
+        first_addresses = []
         for partition, end in ends.items():
             first = max(starts[partition], positions.get(partition, 0))
             if first < end:
-                firsts.append(first)
+                first_addresses.append(first)
 
         scans = []
-        for first in firsts:
+        for first in first_addresses:
             with suppress(Unreadable):
-                chunk = await self._chunk(first, max(SMALL, LARGE // len(firsts)))
-                scans.append(_scan(chunk, first, first + most))
+                chunk = await self._chunk_at(
+                    first, max(SINGLE_RECORD_FETCH_BYTES, SEQUENTIAL_FETCH_BYTES // len(first_addresses))
+                )
+                scans.append(_scan_chunk(chunk, first, first + most))
         return scans
 
-    def _problem(self) -> str:
+    def _describe_problem(self) -> str:
         """Describe the first partitions that were unreadable lately, or have no leader."""
-        problems = [text for until, text in self._unreadable.values() if self._loop.time() < until + _REST]
-        problems += [f"{self.name}-{p} has no leader" for p, node in enumerate(self._leaders) if node < 0]
+        problems = [text for until, text in self._unreadable.values() if self._loop.time() < until + _COOLDOWN_SECONDS]
+        problems += [
+            f"{self.name}-{partition} has no leader" for partition, node in enumerate(self._leaders) if node < 0
+        ]
         return "; ".join(problems[:3])
 
-    def _is_behind_end(self, address: int) -> bool:
+    def _is_past_end(self, address: int) -> bool:
         return address > self._ends.get(address >> OFFSET_BITS, address)
 
-    def _doubtful(self, terms: Mapping[int, int], scans: Sequence[Scan]) -> dict[int, int]:
+    def _terms_to_check(self, terms: Mapping[int, int], scans: Sequence[Scan]) -> dict[int, int]:
         """Return the terms that a scan continues with another leader epoch, or that no scan has confirmed lately."""
         now = self._loop.time()
-        found = {}
-        scanned = {scan.first >> OFFSET_BITS: scan.term for scan in scans}
+        doubtful_terms = {}
+        scanned_terms = {scan.first >> OFFSET_BITS: scan.term for scan in scans}
         for address, term in terms.items():
             partition = address >> OFFSET_BITS
-            if partition in scanned:
-                if scanned[partition] != term:
-                    found[address] = term
-            elif partition in self._ends and now >= self._check_due.get(partition, now):
-                found[address] = term
-        return found
+            if partition in scanned_terms:
+                if scanned_terms[partition] != term:
+                    doubtful_terms[address] = term
+            elif partition in self._ends and now >= self._next_term_check.get(partition, now):
+                doubtful_terms[address] = term
+        return doubtful_terms
 
-    async def _reused(self, terms: Mapping[int, int]) -> list[int]:
-        """Ask the leaders whether these terms still reach their addresses; see `epochs`."""
-        led: dict[int, dict[int, int]] = {}
+    async def _find_reused_addresses(self, terms: Mapping[int, int]) -> list[int]:
+        """Return the addresses from which partitions have lost records that were scanned.
+
+        `terms` has the leader epoch before each address. The leaders are asked whether it still reaches that far; see
+        `epochs`.
+        """
+        terms_by_leader: dict[int, dict[int, int]] = {}
         for address, term in terms.items():
             if (partition := address >> OFFSET_BITS) < len(self._leaders):
-                led.setdefault(self._leaders[partition], {})[address] = term
+                terms_by_leader.setdefault(self._leaders[partition], {})[address] = term
         try:
-            found = [address for leader, some in led.items() for address in await self._chunks.lost(leader, some)]
+            reused = [
+                address
+                for leader, batch in terms_by_leader.items()
+                for address in await self._chunks.find_lost(leader, batch)
+            ]
         except BrokerUnavailable:
-            self._refreshed = -math.inf  # a leader has changed
+            self._refreshed_at = -math.inf  # a leader has changed
             raise
-        if not found:
-            self._check_due |= {address >> OFFSET_BITS: self._loop.time() + epochs.IDLE for address in terms}
-        return found
+        if not reused:
+            self._next_term_check |= {
+                address >> OFFSET_BITS: self._loop.time() + epochs.IDLE_CHECK_SECONDS for address in terms
+            }
+        return reused
 
-    async def _restart(self, positions: Mapping[int, int], epoch: str) -> list[int]:
-        """Return where a new group begins, or one whose records the topic has lost."""
+    async def _restart_addresses(self, positions: Mapping[int, int], epoch: str) -> list[int]:
+        """Return the addresses at which a new group starts, or at which a group continues after the topic lost records.
+
+        The list is empty if the group can continue at its `positions`.
+        """
         if not epoch:
             try:
                 return await self.locate(self.start)
             except ValueError as error:
                 raise BrokerRefused(f"Topic(start={self._topic.start!r}): {error}") from None
-        lost = list(self._ends)
+        lost_partitions = list(self._ends)
         if self.has_epoch(epoch):
-            short = [p for p, end in self._ends.items() if positions.get(p, 0) > end]
-            lost = [p for p in short if await self._chunks.fetch(positions[p], 1) is None]
-        if not lost:
+            too_short = [partition for partition, end in self._ends.items() if positions.get(partition, 0) > end]
+            lost_partitions = [
+                partition for partition in too_short if await self._chunks.fetch(positions[partition], 1) is None
+            ]
+        if not lost_partitions:
             return []
-        before = self.epoch
+        previous_epoch = self.epoch
         await self._refresh()
-        if self.epoch != before:
+        if self.epoch != previous_epoch:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} was created again")
         text = "topic %r was created again or has lost records: its partitions %s are read from their %s"
-        log.warning(text, self.name, lost, self._topic.truncated)
-        places = self._starts if self._topic.truncated == "beginning" else self._ends
-        return [places[partition] for partition in lost if partition in places]
+        log.warning(text, self.name, lost_partitions, self._topic.truncated)
+        addresses = self._starts if self._topic.truncated == "beginning" else self._ends
+        return [addresses[partition] for partition in lost_partitions if partition in addresses]
 
-    async def _chunk(self, address: int, size: int) -> Chunk:
-        """Return a chunk that covers an address. Raises `Unreadable` if there are other partitions."""
+    async def _chunk_at(self, address: int, size: int) -> Chunk:
+        """Return a chunk that covers an address, from the cache or by a fetch of `size` bytes.
+
+        Raises `Unreadable` if this partition cannot be read, so that the others go on. If it is the only one, a failed
+        fetch raises `BrokerUnavailable`.
+        """
         partition = address >> OFFSET_BITS
         if chunk := self._chunks.cached(address):
             return chunk
-        until, text = self._unreadable.get(partition, (-math.inf, f"{self.name}-{partition} has no leader"))
-        if self._loop.time() >= until and -1 not in self._leaders[partition : partition + 1]:
+        retry_at, text = self._unreadable.get(partition, (-math.inf, f"{self.name}-{partition} has no leader"))
+        if self._loop.time() >= retry_at and -1 not in self._leaders[partition : partition + 1]:
             try:
-                chunk = await self._fetched(address, size)
+                chunk = await self._fetch_chunk(address, size)
             except BrokerUnavailable as error:
                 if len(self._leaders) <= 1:
                     raise
-                await self._refresh()  # raises if the whole cluster is away
-                self._unreadable[partition] = (self._loop.time() + _REST, text := str(error))
+                await self._refresh()  # raises if the whole cluster is unreachable
+                self._unreadable[partition] = (self._loop.time() + _COOLDOWN_SECONDS, text := str(error))
             else:
                 self._unreadable.pop(partition, None)
                 return chunk
@@ -343,69 +404,84 @@ class TopicLog(ReadableLog):
         unreadable.partition = partition
         raise unreadable
 
-    async def _fetched(self, address: int, size: int) -> Chunk:
+    async def _fetch_chunk(self, address: int, size: int) -> Chunk:
         """Fetch a chunk. Records count as gone only if the server says so."""
         chunk = await self._chunks.fetch(address, size)
         partition = address >> OFFSET_BITS
         if chunk is None:
-            start = (await self._bounds(self._cluster.earliest([TopicPartition(self.name, partition)])))[partition]
+            start = (
+                await self._await_addresses(self._cluster.earliest_offsets([TopicPartition(self.name, partition)]))
+            )[partition]
             chunk = Chunk(address, start, {})
-            self._refreshed = -math.inf
+            self._refreshed_at = -math.inf
         if chunk.end <= address:
             raise BrokerUnavailable(f"Kafka: {self.name}-{partition} ends before offset {address & OFFSET_MASK}")
         return chunk
 
     async def rescan(self, first: int, end: int) -> Scan:
-        return _scan(await self._chunk(first, LARGE), first, end)
+        return _scan_chunk(await self._chunk_at(first, SEQUENTIAL_FETCH_BYTES), first, end)
 
     async def read(self, addresses: Sequence[int], claim: Claim, max_bytes: int) -> Sequence[SharedDelivery | None]:
-        found: list[SharedDelivery | None] = []
+        deliveries: list[SharedDelivery | None] = []
         chunk = Chunk(0, 0, {})
         name = self.name
         for address in addresses:
-            record = chunk.records.get(address) or self._chunks.spare.get(address)
+            record = chunk.records.get(address) or self._chunks.evicted_unfinished.get(address)
             if record is None and not chunk.first <= address < chunk.end:
-                chunk = self._chunks.cached(address) or await self._chunk(address, self._size_for(address, addresses))
+                chunk = self._chunks.cached(address) or await self._chunk_at(
+                    address, self._fetch_size_for(address, addresses)
+                )
                 record = chunk.records.get(address)
             if record is None:
-                found.append(None)
+                deliveries.append(None)
                 continue
             body = TOMBSTONE if record.value is None else record.value
-            pairs = record.headers
+            raw_headers = record.headers
             max_bytes -= len(body)
-            if max_bytes < 0 and found:
+            if max_bytes < 0 and deliveries:
                 break
-            found.append(
+            deliveries.append(
                 TopicDelivery(
-                    name=name, message_id=message_id_in(pairs, (name, address >> OFFSET_BITS), record.offset),
-                    key=key_of(record.key), timestamp=max(0, record.timestamp or 0) / 1000, raw_headers=pairs,
-                    may_ask=bool(pairs) and pairs[-1][0] != MESSAGE_ID, id=address, claim=claim, body=body,
+                    name=name, message_id=message_id_in(raw_headers, (name, address >> OFFSET_BITS), record.offset),
+                    key=key_of(record.key), timestamp=max(0, record.timestamp or 0) / 1000, raw_headers=raw_headers,
+                    may_ask=bool(raw_headers) and raw_headers[-1][0] != MESSAGE_ID, id=address, claim=claim, body=body,
                 )
             )  # fmt: skip
-        return found
+        return deliveries
 
-    def _size_for(self, address: int, addresses: Sequence[int]) -> int:
-        near = sum([address <= other < address + 2000 for other in addresses])
-        return max(SMALL, LARGE // max(1, len(self._leaders) // 4)) if near >= 8 else SMALL
+    def _fetch_size_for(self, address: int, addresses: Sequence[int]) -> int:
+        """Return the bytes to fetch at `address`: a large chunk only if 8 or more wanted addresses follow closely."""
+        nearby_count = sum([address <= other < address + 2000 for other in addresses])
+        return (
+            max(SINGLE_RECORD_FETCH_BYTES, SEQUENTIAL_FETCH_BYTES // max(1, len(self._leaders) // 4))
+            if nearby_count >= 8
+            else SINGLE_RECORD_FETCH_BYTES
+        )
 
     async def locate(self, to: Position) -> list[int]:
         cluster = self._cluster
         partitions = await partitions_of(cluster, self.name)
         if isinstance(to, Mapping) and (unknown := sorted(to.keys() - range(len(partitions)))):
             raise ValueError(f"topic {self.name!r} has the partitions 0 to {len(partitions) - 1}, and not {unknown[0]}")
-        wanted = await offsets_of(cluster, to, partitions)
-        starts = await cluster.earliest(wanted)
-        ends = await cluster.latest(wanted)
-        return list(_addresses({tp: min(ends[tp], max(starts[tp], at)) for tp, at in wanted.items()}).values())
+        offsets = await resolve_position(cluster, to, partitions)
+        starts = await cluster.earliest_offsets(offsets)
+        ends = await cluster.latest_offsets(offsets)
+        return list(
+            _addresses_by_partition(
+                {tp: min(ends[tp], max(starts[tp], offset)) for tp, offset in offsets.items()}
+            ).values()
+        )
 
     async def close(self) -> None:
         await self._tasks.close()
         await self._cluster.close()
 
 
-def _scan(chunk: Chunk, first: int, end: int) -> Scan:
-    keys = {address: one.key for address, one in chunk.records.items() if first <= address < end}
+def _scan_chunk(chunk: Chunk, first: int, end: int) -> Scan:
+    """Return the scan of a chunk's records from address `first` to before `end`, or to the chunk's end."""
+    keys = {address: record.key for address, record in chunk.records.items() if first <= address < end}
+    # Extend the range up to the next record, over a gap that follows it.
     end = next((address for address in chunk.records if address >= end), chunk.end) if end < chunk.end else chunk.end
     hashes = {key: key_hash(key, first >> OFFSET_BITS) for key in set(keys.values())}
-    addresses = b"" if len(keys) == end - first else packed(keys)
-    return Scan(first, end, packed(map(hashes.__getitem__, keys.values())), addresses, chunk.leader_epoch)
+    addresses = b"" if len(keys) == end - first else pack_int64s(keys)
+    return Scan(first, end, pack_int64s(map(hashes.__getitem__, keys.values())), addresses, chunk.leader_epoch)

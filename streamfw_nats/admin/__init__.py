@@ -1,1 +1,1 @@
-"""What operators ask and change: the status of groups, dead letters, and purges."""
+"""Commands for operators: the status of groups, dead letters, and purges."""

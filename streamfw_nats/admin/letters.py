@@ -1,4 +1,4 @@
-"""Dead letters, which are the messages at one subject of a stream."""
+"""Lists, purges and requeues dead letters, which are the messages at one subject of a stream."""
 
 from __future__ import annotations
 
@@ -10,48 +10,52 @@ from streamfw.administration import DeadLetters
 from streamfw.brokerkit import ONLY_FOR, Headers, Message, NotPutBack, Outgoing, only_for, original_headers
 from streamfw.message import ORIGIN, ORIGIN_GROUP
 from streamfw_nats.consume.delivery import ORIGIN_CONSUMER
-from streamfw_nats.group import Group, Marks, Write
+from streamfw_nats.group import ConsumerGroup, KeyWrite, SequenceList
 from streamfw_nats.jetstream import JetStream
-from streamfw_nats.names import durable_of, name_and_group, name_mistake
-from streamfw_nats.publisher import Publisher
+from streamfw_nats.names import durable_name_of, name_and_group, name_mistake
+from streamfw_nats.publisher import NatsPublisher
 from streamfw_nats.topology import Topology
 
-_PORTION: Final = 100
-_MOST_SKIPPED: Final = 20_000  # sequences, which fit into one value of the bucket
-_REMEDY = "purge it, or publish it again, which reaches every group"
+_PORTION_SIZE: Final = 100
+_MAX_SKIPPED: Final = 20_000  # sequences, which fit into one value of the bucket
+_REQUEUE_ADVICE = "purge it, or publish it again, which reaches every group"
 
 
 class NatsDeadLetters(DeadLetters):
-    """See `DeadLetters`. A requeue publishes to the original subject, with a header that makes other groups skip it."""
+    """The `DeadLetters` at one subject.
 
-    def __init__(self, jetstream: JetStream, topology: Topology, publisher: Publisher, name: str) -> None:
+    A requeue publishes to the original subject, with a header that makes other groups skip the copy.
+    """
+
+    def __init__(self, jetstream: JetStream, topology: Topology, publisher: NatsPublisher, name: str) -> None:
         self._jetstream = jetstream
         self._topology = topology
         self._publisher = publisher
         self._name = name
-        self._stream = ""
+        self._stream = ""  # found by `_portions`
 
     async def _portions(
-        self, ids: Sequence[str] | None, size: int = _PORTION
+        self, ids: Sequence[str] | None, size: int = _PORTION_SIZE
     ) -> AsyncGenerator[dict[int, Message], None]:
-        """Yield the letters by their sequences, without those that are added meanwhile."""
-        self._stream = "" if name_mistake(self._name) else await self._topology.find(self._name) or ""
+        """Yield the dead letters by their sequences, without those that are added meanwhile."""
+        self._stream = "" if name_mistake(self._name) else await self._topology.find_stream(self._name) or ""
         info = await self._jetstream.stream(self._stream) if self._stream else None
-        wanted = None if ids is None else set(ids)
+        wanted_ids = None if ids is None else set(ids)
         portion = {}
         async with aclosing(
             self._jetstream.scan(self._stream, [self._name], 0, info.state.last_seq if info else 0)
         ) as scan:
             async for stored in scan:
-                letter = stored.message(self._stream)
-                if wanted is None or letter.message_id in wanted:
-                    portion[stored.seq] = letter
+                dead_letter = stored.to_message(self._stream)
+                if wanted_ids is None or dead_letter.message_id in wanted_ids:
+                    portion[stored.seq] = dead_letter
                 if len(portion) >= size:
                     yield portion
                     portion = {}
         yield portion
 
     async def _delete(self, sequences: Sequence[int]) -> int:
+        """Delete messages from the stream, and return how many existed."""
         bodies = [{"seq": sequence, "no_erase": True} for sequence in sequences]
         return await self._jetstream.change(f"STREAM.MSG.DELETE.{self._stream}", *bodies) if bodies else 0
 
@@ -71,53 +75,66 @@ class NatsDeadLetters(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`."""
-        done = 0
+        requeued = 0
         problems: Sequence[str] = []
         async for portion in self._portions(message_ids):
             by_origin: dict[tuple[str, str], dict[int, Message]] = {}
-            for sequence, letter in portion.items():
-                name = letter.headers.get(ORIGIN, "")
-                group = letter.headers.get(ORIGIN_GROUP, "")
-                durable = letter.headers.get(ORIGIN_CONSUMER) or durable_of(name, group)
-                by_origin.setdefault((name, durable), {})[sequence] = letter
-            for (name, durable), letters in by_origin.items():
-                left = await self._put_back(name, durable, letters)
-                done += len(letters) - len(left)
-                problems = [*problems, *left]
+            for sequence, dead_letter in portion.items():
+                name = dead_letter.headers.get(ORIGIN, "")
+                group = dead_letter.headers.get(ORIGIN_GROUP, "")
+                durable = dead_letter.headers.get(ORIGIN_CONSUMER) or durable_name_of(name, group)
+                by_origin.setdefault((name, durable), {})[sequence] = dead_letter
+            for (name, durable), dead_letters in by_origin.items():
+                failures = await self._requeue_for_group(name, durable, dead_letters)
+                requeued += len(dead_letters) - len(failures)
+                problems = [*problems, *failures]
         if problems:
             raise NotPutBack(
-                f"{len(problems)} dead letters stay at {self._name!r}; the first, because {problems[0]}", done
+                f"{len(problems)} dead letters stay at {self._name!r}; the first, because {problems[0]}", requeued
             )
-        return done
+        return requeued
 
-    async def _put_back(self, name: str, durable: str, letters: dict[int, Message]) -> Sequence[str]:
-        """Return the reason for each letter that stays."""
-        stream = None if name_mistake(name) else await self._topology.find(name)
-        durables = await self._topology.readers(stream, name) if stream else []
-        readers = {one: Group(self._jetstream, stream or "", one) for one in durables}
+    async def _requeue_for_group(self, name: str, durable: str, dead_letters: dict[int, Message]) -> Sequence[str]:
+        """Publish copies for the consumer `durable`, and delete the dead letters. Return the reason for each that
+        stays.
+
+        None is requeued if that consumer is gone, or if another client's consumer would get the copies too.
+        """
+        stream = None if name_mistake(name) else await self._topology.find_stream(name)
+        durables = await self._topology.reader_names(stream, name) if stream else []
+        readers = {reader_name: ConsumerGroup(self._jetstream, stream or "", reader_name) for reader_name in durables}
         if readers.pop(durable, None) is None:
-            return [f"its group was removed, or it comes from another client: {_REMEDY}"] * len(letters)
+            return [f"its group was removed, or it comes from another client: {_REQUEUE_ADVICE}"] * len(dead_letters)
         for reader in readers.values():
             if (
                 name_and_group(reader.durable) is None
                 and not await reader.keys("*")
                 and not await reader.keys("member.*")
             ):
-                return [f"{reader}, which streamfw does not read, would get it too: {_REMEDY}"] * len(letters)
-        await self._delete([0])  # no letter has this sequence, but a missing right must show before copies are sent
-        copies = [_copy(letter, name, durable) for letter in letters.values()]
+                return [f"{reader}, which streamfw does not read, would get it too: {_REQUEUE_ADVICE}"] * len(
+                    dead_letters
+                )
+        await self._delete([0])  # no message has this sequence, but a missing right must show before copies are sent
+        copies = [_requeued_copy(dead_letter, name, durable) for dead_letter in dead_letters.values()]
         results = await self._publisher.publish(copies)
-        stored_at = {letter: copy for letter, copy in zip(letters, results, strict=True) if isinstance(copy, int)}
-        await self._delete([*stored_at])
+        copy_sequences = {
+            sequence: copy for sequence, copy in zip(dead_letters, results, strict=True) if isinstance(copy, int)
+        }
+        await self._delete([*copy_sequences])
         for reader in readers.values():  # so that their status does not count the copies
-            skipped = [*(await reader.marks("skipped")).value.sequences, *stored_at.values()]
-            await reader.write([Write("skipped", Marks(skipped[-_MOST_SKIPPED:]))])
+            skipped = [*(await reader.read_sequences("skipped")).value.sequences, *copy_sequences.values()]
+            await reader.write([KeyWrite("skipped", SequenceList(skipped[-_MAX_SKIPPED:]))])
         return [str(error) for error in results if not isinstance(error, int)]
 
 
-def _copy(letter: Message, name: str, durable: str) -> Outgoing:
-    pairs = tuple(pair for pair in original_headers(letter.headers).pairs if pair[0] != ORIGIN_CONSUMER)
+def _requeued_copy(dead_letter: Message, name: str, durable: str) -> Outgoing:
+    pairs = tuple(pair for pair in original_headers(dead_letter.headers).pairs if pair[0] != ORIGIN_CONSUMER)
     headers = Headers.of(pairs).merged({ONLY_FOR: only_for(name, durable)})
     return Outgoing(
-        name=name, body=letter.body, message_id=letter.message_id, key=letter.key, headers=headers, stored=True
+        name=name,
+        body=dead_letter.body,
+        message_id=dead_letter.message_id,
+        key=dead_letter.key,
+        headers=headers,
+        stored=True,
     )

@@ -2,10 +2,11 @@
 
 Theory of operation
     The groups of a name share its stream, so a message is removed by acknowledging it. That works only after its
-    delivery. So unread messages are pulled, and those before a wanted one are given back with a note.
+    delivery. So unread messages are pulled, and those before a wanted one are released with a note: a key in the bucket
+    with the message's state (see `group`).
 
     The retry of an ordered source waits in its process, and so do the later messages of its key. They are removed if
-    the pause is long enough for the process to read that in the bucket.
+    the retry's delay is long enough for the process to read that in the bucket.
 
 The server does not list unfinished messages. So if a group's only process was killed, a removal can miss its messages
 until ``ack_wait`` has passed.
@@ -23,90 +24,107 @@ from streamfw.brokerkit import BrokerUnavailable, Message, is_for, to_its_end
 from streamfw_nats.consume.claims import Claims
 from streamfw_nats.consume.delivery import ORIGIN_CONSUMER
 from streamfw_nats.consume.pulls import Puller
-from streamfw_nats.group import ACKNOWLEDGE, Marks, Write
-from streamfw_nats.names import PLACEHOLDER, stream_of
-from streamfw_nats.publisher import Publisher
+from streamfw_nats.group import ACK, KeyWrite, SequenceList
+from streamfw_nats.names import PLACEHOLDER, stream_name_of
+from streamfw_nats.publisher import NatsPublisher
 
-from .status import View
+from .status import GroupSnapshot
 
-_PORTION: Final = 500
-_NOTICE: Final = 2.0  # seconds within which a process drops a removed message
-_SEARCHED: Final = 10_000  # unread messages among which one is looked for, because each before it gets a note
+_PORTION_SIZE: Final = 500
+_DROP_WITHIN_SECONDS: Final = 2.0  # how soon a process drops a removed message
+_MAX_SEARCHED: Final = 10_000  # unread messages among which one is searched, because each before it gets a note
 
 
 class GroupRemoval:
     """One call of `Discarding.remove`."""
 
-    def __init__(self, view: View, publisher: Publisher, subscription: Subscription, removal: Removal) -> None:
-        self._view = view
-        self._group = view.group
+    def __init__(
+        self, snapshot: GroupSnapshot, publisher: NatsPublisher, subscription: Subscription, removal: Removal
+    ) -> None:
+        self._snapshot = snapshot
+        self._group = snapshot.group
         self._publisher = publisher
         self._subscription = subscription
         self._removal = removal
 
     async def portions(self) -> AsyncGenerator[Portion, None]:
-        """Remove the unread messages first, so that no worker gets one whose key has become free."""
-        view = self._view
+        """Remove the messages in portions, and yield the ids of each. The last portion may count those that processes
+        keep.
+
+        The unread messages go first, so that no worker gets one whose key has become free.
+        """
+        snapshot = self._snapshot
         is_purge = self._removal.message_id is None
-        last, note = await self._last_unread()
-        delivered, claimed = await self._delivered()
+        last_to_pull, remark = await self._last_sequence_to_pull()
+        delivered, claimed = await self._removable_delivered()
         removed: set[int] = set()
-        if last:
-            async for portion in self._pulled(last):
+        if last_to_pull:
+            async for portion in self._pull_and_remove(last_to_pull):
                 removed.update(portion)
                 yield Portion([message.message_id for message in portion.values()])
-        rest = [one for one in reversed(delivered) if one[0] not in removed]
-        for at in range(0, len(rest), _PORTION):
-            portion = dict(rest[at : at + _PORTION])
+        remaining = [pair for pair in reversed(delivered) if pair[0] not in removed]
+        for start in range(0, len(remaining), _PORTION_SIZE):
+            portion = dict(remaining[start : start + _PORTION_SIZE])
             await self._remove(portion)
             yield Portion([message.message_id for message in portion.values()])
         if is_purge:
-            gone = {*removed, *dict(rest)}
-            claimed = view.info.num_ack_pending - sum(one <= view.info.delivered.stream_seq for one in gone)
-        if claimed > 0 or note:
-            yield Portion(claimed=max(0, claimed), note=note)
+            all_removed = {*removed, *dict(remaining)}
+            claimed = snapshot.info.num_ack_pending - sum(
+                sequence <= snapshot.info.delivered.stream_seq for sequence in all_removed
+            )
+        if claimed > 0 or remark:
+            yield Portion(claimed=max(0, claimed), note=remark)
 
-    async def _last_unread(self) -> tuple[int, str]:
-        """Return the sequence up to which messages must be pulled, or 0, and a note for the operator."""
-        view = self._view
+    async def _last_sequence_to_pull(self) -> tuple[int, str]:
+        """Return the sequence up to which messages must be pulled, or 0, and a remark for the operator."""
+        snapshot = self._snapshot
         stream = await self._group.jetstream.stream(self._group.stream)
-        if stream is None or (self._removal.message_id is None and (view.info.num_pending or view.is_deserted)):
+        if stream is None or (
+            self._removal.message_id is None and (snapshot.info.num_pending or snapshot.is_unattended)
+        ):
             return stream.state.last_seq if stream else 0, ""
         last = 0
         searched = 0
-        async with aclosing(view.unread()) as unread:
+        async with aclosing(snapshot.unread()) as unread:
             async for sequence, message in unread:
                 last = sequence if self._removal.takes(message.message_id) else last
                 searched += 1
-                if searched == _SEARCHED:
+                if searched == _MAX_SEARCHED:
                     break
-        note = f"Only the first {_SEARCHED} unread messages were searched." if view.info.num_pending > _SEARCHED else ""
-        return last, note
+        remark = (
+            f"Only the first {_MAX_SEARCHED} unread messages were searched."
+            if snapshot.info.num_pending > _MAX_SEARCHED
+            else ""
+        )
+        return last, remark
 
-    async def _delivered(self) -> tuple[list[tuple[int, Message]], int]:
+    async def _removable_delivered(self) -> tuple[list[tuple[int, Message]], int]:
         """Return the wanted messages that were delivered and may be removed, and the number of those that may not."""
-        view = self._view
+        snapshot = self._snapshot
         removal = self._removal
-        found = []
+        removable = []
         claimed = 0
         waiting_keys = set()
-        notes = {sequence: entry.value for sequence, entry in view.notes.items()}
-        of_the_dead = dict(await view.unnoted(_SEARCHED)) if view.is_deserted else {}
-        async for sequence, message in view.delivered():
+        notes = {sequence: entry.value for sequence, entry in snapshot.notes.items()}
+        orphaned = dict(await snapshot.without_notes(_MAX_SEARCHED)) if snapshot.is_unattended else {}
+        async for sequence, message in snapshot.delivered():
             note = notes.get(sequence)
-            waits_long = note is not None and note.due > view.now + _NOTICE
+            waits_long = note is not None and note.due > snapshot.now + _DROP_WITHIN_SECONDS
             if note is not None and waits_long and note.holds_key:
                 waiting_keys.add(message.key)
-            is_free = waits_long or message.key in waiting_keys or (note is not None and not view.is_held(note))
+            is_free = waits_long or message.key in waiting_keys or (note is not None and not snapshot.is_claimed(note))
             if not removal.takes(message.message_id):
                 continue
-            if is_free or removal.claimed or sequence in of_the_dead:
-                found.append((sequence, message))
-            elif not view.is_deserted:
+            if is_free or removal.claimed or sequence in orphaned:
+                removable.append((sequence, message))
+            elif not snapshot.is_unattended:
                 claimed += 1
-        return found, claimed
+        return removable, claimed
 
-    async def _pulled(self, last: int) -> AsyncIterator[dict[int, Message]]:
+    async def _pull_and_remove(self, last: int) -> AsyncIterator[dict[int, Message]]:
+        """Pull the unread messages up to the sequence `last`, remove and yield the wanted ones, and release
+        the others.
+        """
         group = self._group
         client = self._group.jetstream.client
         claims = Claims(group, Subscription(self._subscription.name, ordered_by="key"), "")  # its NAKs have no delay
@@ -114,56 +132,68 @@ class GroupRemoval:
         try:
             while True:
                 wire = await client.wire()
-                await puller.take(wire, self._view.info.config, _PORTION)
-                await claims.explain()
+                await puller.pull_available(wire, self._snapshot.info.config, _PORTION_SIZE)
+                await claims.load_notes()
                 pulled = claims.ready
                 claims.ready = []
-                await claims.acknowledge(wire, [one for one in pulled if not is_for(one, group.durable)])
-                wanted = [one for one in pulled if one.sequence <= last and claims.holds(one)]
+                await claims.acknowledge(wire, [delivery for delivery in pulled if not is_for(delivery, group.durable)])
+                in_range = [delivery for delivery in pulled if delivery.sequence <= last and claims.owns(delivery)]
                 portion: dict[int, Message] = {
-                    one.sequence: one for one in wanted if self._removal.takes(one.message_id)
+                    delivery.sequence: delivery for delivery in in_range if self._removal.takes(delivery.message_id)
                 }
                 await self._remove(portion)
-                claims.lose([one for one in wanted if one.sequence in portion])
+                claims.lose([delivery for delivery in in_range if delivery.sequence in portion])
                 if portion:
                     yield portion
-                if puller.is_empty or any(one.sequence >= last for one in pulled):
+                if puller.is_empty or any(delivery.sequence >= last for delivery in pulled):
                     return
         finally:
             puller.close()
-            await to_its_end(claims.give_back(await client.wire(), list(claims.open.values())))
+            await to_its_end(claims.release(await client.wire(), list(claims.open.values())))
 
     async def _remove(self, messages: dict[int, Message]) -> None:
+        """Acknowledge messages, after publishing their dead letters if the removal wants those.
+
+        Those that a process may have are first listed at the key ``discarded``, so that it drops them.
+        """
         group = self._group
-        view = self._view
+        snapshot = self._snapshot
         if self._removal.letter is not None:
             for sequence, message in messages.items():
-                await self._bury(message, view.notes[sequence].value.error if sequence in view.notes else "")
-        in_processes = [one for one in messages if one <= view.info.delivered.stream_seq]
-        if in_processes and not view.is_deserted:
-            before = await group.marks("discarded")
-            recent = before.value.sequences if before.time > view.now - 60 else []
-            await group.write([Write("discarded", Marks([*recent, *in_processes][-50_000:]))])
+                await self._publish_dead_letter(
+                    message, snapshot.notes[sequence].value.error if sequence in snapshot.notes else ""
+                )
+        in_processes = [sequence for sequence in messages if sequence <= snapshot.info.delivered.stream_seq]
+        if in_processes and not snapshot.is_unattended:
+            previous = await group.read_sequences("discarded")
+            recent = previous.value.sequences if previous.time > snapshot.now - 60 else []
+            await group.write([KeyWrite("discarded", SequenceList([*recent, *in_processes][-50_000:]))])
         wire = await group.jetstream.client.wire()
-        await group.answer(wire, [(group.receipt(sequence, view.info), ACKNOWLEDGE) for sequence in messages])
-        await group.delete([f"note.{sequence}" for sequence in messages if sequence in view.notes])
+        await group.send_acks(wire, [(group.ack_subject(sequence, snapshot.info), ACK) for sequence in messages])
+        await group.delete([f"note.{sequence}" for sequence in messages if sequence in snapshot.notes])
 
-    async def _bury(self, message: Message, last_error: str) -> None:
+    async def _publish_dead_letter(self, message: Message, last_error: str) -> None:
         subscription = self._subscription
         origin = Subscription(message.name, subscription.group, dead_letter=subscription.dead_letter)
-        place = None if subscription.source is None else {ORIGIN_CONSUMER: self._group.durable}
-        letter = self._removal.letter_of(origin, message, message.attempt - 1, last_error, place)
-        (result,) = await self._publisher.publish([letter])
+        origin_headers = None if subscription.source is None else {ORIGIN_CONSUMER: self._group.durable}
+        dead_letter = self._removal.letter_of(origin, message, message.attempt - 1, last_error, origin_headers)
+        (result,) = await self._publisher.publish([dead_letter])
         if not isinstance(result, int):
             raise BrokerUnavailable(f"the message stays, because its dead letter cannot be published: {result}")
 
 
-async def withdraw(view: View, name: str) -> int:
-    """See `Administration.withdraw`. The stream that streamfw has created for a name goes with its last consumer."""
-    group = view.group
-    jetstream = view.group.jetstream
-    status = await view.status(name, "")
-    if group.stream == stream_of(name) and set(await jetstream.consumers(group.stream)) <= {group.durable, PLACEHOLDER}:
+async def withdraw(snapshot: GroupSnapshot, name: str) -> int:
+    """Delete a group, and return the number of its unfinished messages; see `Administration.withdraw`.
+
+    The stream that streamfw has created for a name goes with its last consumer.
+    """
+    group = snapshot.group
+    jetstream = snapshot.group.jetstream
+    status = await snapshot.status(name, "")
+    if group.stream == stream_name_of(name) and set(await jetstream.consumer_names(group.stream)) <= {
+        group.durable,
+        PLACEHOLDER,
+    }:
         await jetstream.change(f"STREAM.DELETE.{group.stream}")
     else:
         await jetstream.change(f"CONSUMER.DELETE.{group.stream}.{group.durable}")

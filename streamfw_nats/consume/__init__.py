@@ -1,1 +1,1 @@
-"""The way in: pull requests, leases, notes and suspects."""
+"""Consuming from JetStream: pull requests, leases, notes and suspects. Begin with `source`."""

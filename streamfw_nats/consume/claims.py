@@ -1,4 +1,8 @@
-"""The messages that one source holds, from their arrival until the server has their outcome."""
+"""The messages that one source has in flight, from their arrival until the server has their outcome.
+
+A *note* is a message's state in the key-value bucket: its attempt, when it is due, its crashes and its *holder*, the
+process that has it (see `group`). A *NAK* releases a message to the server, perhaps with a delay.
+"""
 
 from __future__ import annotations
 
@@ -18,88 +22,99 @@ from streamfw.brokerkit import (
     StaleDelivery,
     Unsupported,
 )
-from streamfw_nats.group import ACKNOWLEDGE, HEARTBEAT, Group, Write, nak
+from streamfw_nats.group import ACK, IN_PROGRESS, ConsumerGroup, KeyWrite, nak
 from streamfw_nats.wire import Wire
 
 from .delivery import NatsDelivery
 
 
 class Claims:
-    """`open` has all held messages by their sequence. `ready` has those that the pump has not got yet, in order.
+    """Tracks and settles the messages of one source, and reads and writes their notes.
 
-    A redelivery of a held message is no new message: it only renews the claim. Methods raise `BrokerError`.
+    `open` has all messages in flight by their sequence. `ready` has those that the pump has not got yet, in order.
+
+    A redelivery of a message in flight is no new message: it only renews the claim. Methods raise `BrokerError`.
     """
 
-    def __init__(self, group: Group, subscription: Subscription, member: str) -> None:
+    def __init__(self, group: ConsumerGroup, subscription: Subscription, member: str) -> None:
         self._group = group
         self._subscription = subscription
-        self._member = member
-        self._ordered = subscription.ordered_by is not None
-        self._stores_retries = bool(group.bucket) and not self._ordered
+        self._member_name = member
+        self._is_ordered = subscription.ordered_by is not None
+        # On the server; otherwise they wait in the process.
+        self._stores_retries = bool(group.bucket) and not self._is_ordered
         self.open: dict[int, NatsDelivery] = {}
         self.ready: list[NatsDelivery] = []
-        self._changing = asyncio.Lock()  # keeps the writes and the deletion of a note in order
+        self._notes_lock = asyncio.Lock()  # keeps the writes and the deletion of a note in order
         self._changed: dict[int, NatsDelivery] = {}  # their notes must be written
-        self._abandoned: list[NatsDelivery] = []  # lost before they began, although their notes name a holder
+        self._abandoned: list[NatsDelivery] = []  # lost before they started, although their notes name a holder
         self._finished: list[NatsDelivery] = []  # their notes must be deleted
 
     def add(self, delivery: NatsDelivery) -> None:
-        """Hold a message that has arrived."""
-        held = self.open.get(delivery.sequence)
-        if held is not None and held.stamp == delivery.stamp:
-            held.receipt = delivery.receipt
-            held.overdue = False
+        """Track a message that has arrived."""
+        existing = self.open.get(delivery.sequence)
+        if existing is not None and existing.stamp == delivery.stamp:
+            existing.receipt = delivery.receipt
+            existing.overdue = False
             return
-        if held is not None:  # the server has lost that message, and has used its sequence again
-            self.lose([held])
+        if existing is not None:  # the server has lost that message, and has used its sequence again
+            self.lose([existing])
         self.open[delivery.sequence] = delivery
         self.ready.append(delivery)
 
-    def holds(self, delivery: NatsDelivery) -> bool:
-        """Return whether this very delivery is open."""
+    def owns(self, delivery: NatsDelivery) -> bool:
+        """Return whether this very delivery is in flight."""
         return self.open.get(delivery.sequence) is delivery
 
-    def take(self, deliveries: Iterable[NatsDelivery]) -> None:
+    def remove_from_ready(self, deliveries: Iterable[NatsDelivery]) -> None:
         """Remove deliveries from `ready`."""
         taken = set(map(id, deliveries))
-        self.ready = [one for one in self.ready if id(one) not in taken]
+        self.ready = [delivery for delivery in self.ready if id(delivery) not in taken]
 
-    def lose(self, deliveries: Sequence[NatsDelivery], unbegun: bool = False) -> None:
-        """Stop holding deliveries, without a word to the server. `unbegun`: their redelivery uses no attempt."""
+    def lose(self, deliveries: Sequence[NatsDelivery], unstarted: bool = False) -> None:
+        """Mark deliveries as lost, and send nothing to the server. `unstarted`: their redelivery uses no attempt."""
         for delivery in deliveries:
             delivery.lost = True
             self.open.pop(delivery.sequence, None)
-        self.take(deliveries)
-        if unbegun:
-            self._abandoned += [one for one in deliveries if one.revision > 0]
+        self.remove_from_ready(deliveries)
+        if unstarted:
+            self._abandoned += [delivery for delivery in deliveries if delivery.revision > 0]
 
     async def renew(self, wire: Wire, lease: float, timeout: float) -> None:
-        """Send a heartbeat for each held message, even a waiting one. The server has queued an overdue message for
-        redelivery, and only a delayed NAK takes it out of that queue."""
-        answers = [(one.receipt, nak(lease) if one.overdue else HEARTBEAT) for one in self.open.values()]
-        await self._group.answer(wire, answers, timeout)
+        """Send a heartbeat for each message in flight, even a waiting one.
+
+        The server has queued an overdue message for redelivery, and only a delayed NAK takes it out of that queue.
+        """
+        heartbeats = [
+            (delivery.receipt, nak(lease) if delivery.overdue else IN_PROGRESS) for delivery in self.open.values()
+        ]
+        await self._group.send_acks(wire, heartbeats, timeout)
 
     # -- notes
 
-    async def explain(self) -> None:
-        """Read the notes of the redeliveries in `ready`."""
-        deliveries = [one for one in self.ready if one.unexplained]
-        notes = await self._group.notes([one.sequence for one in deliveries])
-        cut = await self._group.marks("cut") if len(notes) < len(deliveries) else None
-        for one in deliveries:
+    async def load_notes(self) -> None:
+        """Read the notes of the redeliveries in `ready`, and set their attempts, due times and crashes from them."""
+        deliveries = [delivery for delivery in self.ready if delivery.has_unread_note]
+        notes = await self._group.notes([delivery.sequence for delivery in deliveries])
+        cut_entry = await self._group.read_sequences("cut") if len(notes) < len(deliveries) else None
+        for delivery in deliveries:
             was_cut = (
-                cut is not None and one.sequence <= max(cut.value.sequences, default=0) and one.timestamp <= cut.time
+                cut_entry is not None
+                and delivery.sequence <= max(cut_entry.value.sequences, default=0)
+                and delivery.timestamp <= cut_entry.time
             )
-            entry = notes.get(one.sequence)
-            one.explain(entry.value if entry else None, was_cut or not self._group.bucket, self._group.may_lack_keys)
+            entry = notes.get(delivery.sequence)
+            delivery.apply_note(
+                entry.value if entry else None, was_cut or not self._group.bucket, self._group.may_lack_keys
+            )
 
-    async def note_holder(self, deliveries: Sequence[NatsDelivery]) -> None:
-        """Store that this process has these messages, and their attempts, pauses and crashes."""
-        async with self._changing:
-            await self._write([one for one in deliveries if self.holds(one)], self._member)
+    async def store_holder(self, deliveries: Sequence[NatsDelivery]) -> None:
+        """Store that this process has these messages, and their attempts, due times and crashes."""
+        async with self._notes_lock:
+            await self._write_notes([delivery for delivery in deliveries if self.owns(delivery)], self._member_name)
 
-    def note_later(self, delivery: NatsDelivery) -> None:
-        """Let `store_changes` call `note_holder`."""
+    def store_holder_later(self, delivery: NatsDelivery) -> None:
+        """Let `store_changes` call `store_holder`."""
         self._changed[delivery.sequence] = delivery
 
     @property
@@ -109,7 +124,7 @@ class Claims:
 
     async def store_changes(self) -> None:
         """Write and delete the notes that could wait."""
-        async with self._changing:
+        async with self._notes_lock:
             changed = self._changed
             abandoned = self._abandoned
             finished = self._finished
@@ -117,27 +132,34 @@ class Claims:
             self._abandoned = []
             self._finished = []
             try:
-                await self._write([one for one in changed.values() if self.holds(one)], self._member)
-                await self._group.write_if_room([Write(one.note_key, one.note(), one.revision) for one in abandoned])
-                await self._group.delete([one.note_key for one in finished])
+                await self._write_notes(
+                    [delivery for delivery in changed.values() if self.owns(delivery)], self._member_name
+                )
+                await self._group.write_unless_full(
+                    [KeyWrite(delivery.note_key, delivery.to_note(), delivery.revision) for delivery in abandoned]
+                )
+                await self._group.delete([delivery.note_key for delivery in finished])
             except BaseException:
                 self._changed = changed | self._changed
                 self._abandoned += abandoned
                 self._finished += finished
                 raise
 
-    async def _write(self, deliveries: Sequence[NatsDelivery], holder: str = "") -> bool:
-        """Return False if the server is full."""
+    async def _write_notes(self, deliveries: Sequence[NatsDelivery], holder: str = "") -> bool:
+        """Write the notes of these deliveries. Return False if the server is full."""
         holds_keys = self._subscription.retries_hold_key
-        writes = [Write(one.note_key, one.note(holder, holds_keys and one.lane is not None)) for one in deliveries]
-        for one in deliveries:
-            one.needs_note = True
-            one.revision = one.revision or -1  # the note may exist from now on, even if the answer is lost
-        revisions = await self._group.write_if_room(writes)
+        writes = [
+            KeyWrite(delivery.note_key, delivery.to_note(holder, holds_keys and delivery.lane is not None))
+            for delivery in deliveries
+        ]
+        for delivery in deliveries:
+            delivery.needs_note = True
+            delivery.revision = delivery.revision or -1  # the note may exist from now on, even if the reply is lost
+        revisions = await self._group.write_unless_full(writes)
         if revisions is None:
             return False
-        for one, revision in zip(deliveries, revisions, strict=True):
-            one.revision = revision
+        for delivery, revision in zip(deliveries, revisions, strict=True):
+            delivery.revision = revision
         return True
 
     # -- outcomes
@@ -146,31 +168,34 @@ class Claims:
         """See `Source.settle`. A success costs only its acknowledgement."""
         finished: list[NatsDelivery] = []
         others: list[Settlement] = []
-        held = self.open
+        in_flight = self.open
         for settlement in settlements:
             delivery = settlement.delivery
             outcome = settlement.outcome
             assert isinstance(delivery, NatsDelivery)
-            if isinstance(outcome, Ack | Drop) and held.get(delivery.sequence) is delivery:
+            if isinstance(outcome, Ack | Drop) and in_flight.get(delivery.sequence) is delivery:
                 delivery.finishing = True
                 finished.append(delivery)
             elif isinstance(outcome, Ack | Drop | Release) or (isinstance(outcome, Retry) and self._stores_retries):
                 others.append(settlement)
             else:
                 raise Unsupported(f"this source of NatsBroker cannot settle {type(outcome).__name__}")
-        errors = await self._settle_others(wire, others) if others else []
+        errors = await self._settle_slow_path(wire, others) if others else []
         await self.acknowledge(wire, finished)
         if others:  # last, because the whole call is repeated after an error
-            errors += self._keep_unstored(others)
+            errors += self._keep_unstored_retries(others)
         return errors
 
-    def _keep_unstored(self, settlements: Sequence[Settlement]) -> list[SettleError]:
-        """Give the pump the retries that are still held, because there was no room for their notes."""
+    def _keep_unstored_retries(self, settlements: Sequence[Settlement]) -> list[SettleError]:
+        """Give the pump the retries whose notes a full server has refused.
+
+        Return an error for each that it cannot keep.
+        """
         errors: list[SettleError] = []
         for settlement in settlements:
             delivery = settlement.delivery
             assert isinstance(delivery, NatsDelivery)
-            if not self.holds(delivery):
+            if not self.owns(delivery):
                 continue
             if self._subscription.pump.keep_retry(delivery, delivery.due - time.time(), delivery.attempt):
                 delivery.retried = False
@@ -179,25 +204,28 @@ class Claims:
         return errors
 
     async def acknowledge(self, wire: Wire, deliveries: Sequence[NatsDelivery]) -> None:
-        """Finish messages. They stay held until the confirm, so that none runs again while the server is away."""
-        await self._group.answer(wire, [(one.receipt, ACKNOWLEDGE) for one in deliveries])
-        for one in deliveries:
-            self.open.pop(one.sequence, None)
-            if one.revision or not one.needs_note:
-                self._finished.append(one)
+        """Finish messages. They stay in flight until the confirm, so that none runs again while the server is
+        unreachable.
+        """
+        await self._group.send_acks(wire, [(delivery.receipt, ACK) for delivery in deliveries])
+        for delivery in deliveries:
+            self.open.pop(delivery.sequence, None)
+            if delivery.revision or not delivery.needs_note:
+                self._finished.append(delivery)
 
-    async def _settle_others(self, wire: Wire, settlements: Sequence[Settlement]) -> list[SettleError]:
+    async def _settle_slow_path(self, wire: Wire, settlements: Sequence[Settlement]) -> list[SettleError]:
+        """Release retries and released messages. Return the errors of deliveries that are lost or settled already."""
         errors: list[SettleError] = []
-        returning: list[NatsDelivery] = []
+        to_release: list[NatsDelivery] = []
         for settlement in settlements:
             delivery = settlement.delivery
             outcome = settlement.outcome
             assert isinstance(delivery, NatsDelivery)
-            if delivery.overdue and self.holds(delivery):  # its note and a NAK might hit another process's delivery
+            if delivery.overdue and self.owns(delivery):  # its note and a NAK might hit another process's delivery
                 self.lose([delivery])
             if delivery.lost:
                 errors.append(LeaseLost(delivery, "its lease has ended, so the server delivers it again"))
-            elif not self.holds(delivery) and not delivery.returned:
+            elif not self.owns(delivery) and not delivery.nak_sent:
                 errors.append(StaleDelivery(delivery, "it was settled before"))
             else:
                 if isinstance(outcome, Retry) and not delivery.retried:
@@ -205,41 +233,42 @@ class Claims:
                     delivery.due = time.time() + (outcome.after or 0.0)
                     delivery.crashes = 0
                     delivery.retried = True
-                returning.append(delivery)
-        await self.give_back(wire, returning)
+                to_release.append(delivery)
+        await self.release(wire, to_release)
         return errors
 
-    async def give_back(self, wire: Wire, deliveries: Sequence[NatsDelivery]) -> None:
-        """Return messages to the server, for the rest of their pauses. It may be repeated after an error.
+    async def release(self, wire: Wire, deliveries: Sequence[NatsDelivery]) -> None:
+        """Return messages to the server, for the remainder of their delays. It may be repeated after an error.
 
         The note comes first, because the next process reads it. The heartbeats end before the NAK, because a later one
-        would replace the pause by the lease. On a full server, a new retry stays held, or its attempts would never end.
+        would replace the delay by the lease. On a full server, a new retry stays in flight, or its attempts would never
+        end.
 
         A NAK is never sent twice, because the second could take the message from its next process. If the NAK is lost,
-        the message comes back by `Recovery` or after its lease.
+        the message comes back by `GapRecovery` or after its lease.
         """
-        self.take(deliveries)
-        async with self._changing:
-            held = [one for one in deliveries if self.holds(one)]
-            if not await self._note_return(held):
-                held = [one for one in held if not one.retried]
-            held = [one for one in held if self.holds(one)]
-            for one in held:
-                one.returned = True
-                del self.open[one.sequence]
+        self.remove_from_ready(deliveries)
+        async with self._notes_lock:
+            owned = [delivery for delivery in deliveries if self.owns(delivery)]
+            if not await self._write_release_notes(owned):
+                owned = [delivery for delivery in owned if not delivery.retried]
+            owned = [delivery for delivery in owned if self.owns(delivery)]
+            for delivery in owned:
+                delivery.nak_sent = True
+                del self.open[delivery.sequence]
             now = time.time()
-            in_order = sorted(held, key=lambda one: one.sequence)
-            # The successor of an ordered source needs all messages at once, and waits for their pauses itself.
-            pauses = [one.due - now if self._stores_retries else 0.0 for one in in_order]
-            await self._group.answer(
-                wire, [(one.receipt, nak(pause)) for one, pause in zip(in_order, pauses, strict=True)]
+            in_order = sorted(owned, key=lambda delivery: delivery.sequence)
+            # The successor of an ordered source needs all messages at once, and waits for their delays itself.
+            delays = [delivery.due - now if self._stores_retries else 0.0 for delivery in in_order]
+            await self._group.send_acks(
+                wire, [(delivery.receipt, nak(delay)) for delivery, delay in zip(in_order, delays, strict=True)]
             )
 
-    async def _note_return(self, deliveries: Sequence[NatsDelivery]) -> bool:
+    async def _write_release_notes(self, deliveries: Sequence[NatsDelivery]) -> bool:
         """Store that these messages have not crashed this process. Return False if the server is full."""
         noted = [delivery for delivery in deliveries if delivery.needs_note]
         for delivery in noted:
             delivery.clear_blame()
             if delivery.interrupted:
                 delivery.due = max(delivery.due, time.time())
-        return await self._write(noted)
+        return await self._write_notes(noted)

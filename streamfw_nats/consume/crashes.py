@@ -1,4 +1,8 @@
-"""Delivers messages that a dead process had, by the rules of `streamfw.brokerkit.suspects`."""
+"""Delivers messages that a dead process had, by the rules of `streamfw.brokerkit.suspects`.
+
+A *suspect* is a message that may have crashed its process. It runs apart from other messages, so that the next crash
+can be blamed on it. The evidence is the count of crashes in its note (see `group`).
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,14 @@ from streamfw_nats.client import log
 from .claims import Claims
 from .delivery import NatsDelivery
 
-LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
+POLL_SECONDS: Final = 0.05  # between two checks of a condition that has no signal
 
 
-class Crashes:
-    """The `Evidence` of one source. `interrupted` ends a wait."""
+class CrashRecovery:
+    """Decides when messages from a crash may start, and stores the `Evidence` of one source.
+
+    `interrupted` ends a wait.
+    """
 
     def __init__(self, subscription: Subscription, claims: Claims, interrupted: Callable[[], bool]) -> None:
         self._subscription = subscription
@@ -36,73 +43,89 @@ class Crashes:
         return self.isolator.active or self._pump.solo.holds(self._pump)
 
     @property
-    def room(self) -> int:
-        """How many messages can begin at once. Only those may be delivered, or the next crash would count for more."""
+    def free_capacity(self) -> int:
+        """How many messages can start at once. Only those may be delivered, or the next crash would count for more."""
         return self._capacity - len(self._pump.at_work()) if self._pump.has_idle_worker else 0
 
-    async def first_of(self, ready: Sequence[NatsDelivery]) -> list[NatsDelivery]:
-        """Return the first messages that may begin now, perhaps none. The very first one has been in a crash."""
+    async def take_startable(self, ready: Sequence[NatsDelivery]) -> list[NatsDelivery]:
+        """Return the first messages that may start now, perhaps none. The very first one has been in a crash.
+
+        A message with too many crashes is dead-lettered. One that is no suspect yet needs a reserved worker. Suspects
+        are isolated.
+        """
         first = ready[0]
         if is_condemned(first.crashes, first.attempt, self._subscription.attempts):
-            self._claims.take([first])
-            await bury(self._subscription, first, lambda: self._claims.holds(first), lambda: asyncio.sleep(LOOK / 5))
+            self._claims.remove_from_ready([first])
+            await bury(
+                self._subscription, first, lambda: self._claims.owns(first), lambda: asyncio.sleep(POLL_SECONDS / 5)
+            )
             return []
         if not is_suspect(first.crashes):
-            turn = Signal()
-            reserved = self._pump.reserve_workers(turn.set) * (self._subscription.batch or 1)
+            worker_ready = Signal()
+            reserved = self._pump.reserve_workers(worker_ready.set) * (self._subscription.batch or 1)
             if not reserved:
-                await turn.wait_for(LOOK)
+                await worker_ready.wait_for(POLL_SECONDS)
                 return []
-            some = list(takewhile(lambda one: one.crashes == 1, ready[: min(self.room, reserved)]))
-            await self._claims.note_holder(some)
-            return some
+            startable = list(
+                takewhile(lambda delivery: delivery.crashes == 1, ready[: min(self.free_capacity, reserved)])
+            )
+            await self._claims.store_holder(startable)
+            return startable
         suspects = [first]
-        for one in takewhile(lambda one: is_suspect(one.crashes), ready[1:]):
-            if len(suspects) >= min(together(other.crashes, self._capacity) for other in (*suspects, one)):
+        for delivery in takewhile(lambda delivery: is_suspect(delivery.crashes), ready[1:]):
+            if len(suspects) >= min(together(other.crashes, self._capacity) for other in (*suspects, delivery)):
                 break
-            suspects.append(one)
-        if self._wait_anyway(suspects):
+            suspects.append(delivery)
+        if self._would_wait_anyway(suspects):
             await self.note_begin(suspects, alone=False)
             return suspects
 
         def interrupted() -> bool:
-            return self._interrupted() or any(one.lost for one in suspects)
+            return self._interrupted() or any(delivery.lost for delivery in suspects)
 
         return (
-            suspects if await self.isolator.begin(suspects, max(one.crashes for one in suspects), interrupted) else []
+            suspects
+            if await self.isolator.begin(suspects, max(delivery.crashes for delivery in suspects), interrupted)
+            else []
         )
 
-    def _wait_anyway(self, suspects: Sequence[NatsDelivery]) -> bool:
+    def _would_wait_anyway(self, suspects: Sequence[NatsDelivery]) -> bool:
         """Return whether suspects would wait behind a retry of their key, so that stopping others is of no use."""
-        lanes = {one.lane for one in suspects} - {None}
+        lanes = {delivery.lane for delivery in suspects} - {None}
         return bool(lanes) and any(
-            one.lane in lanes and self._pump.pause_left(one) for one in self._claims.open.values()
+            delivery.lane in lanes and self._pump.pause_left(delivery) for delivery in self._claims.open.values()
         )
 
     async def rests(self, seconds: float, but: Sequence[NatsDelivery] = ()) -> bool:
-        """See `Evidence.rests`. Suspects are in `Claims.ready` until they begin."""
-        end = time.monotonic() + seconds
+        """Wait up to `seconds` until all messages that the pump has got are settled or held; see `Evidence.rests`.
+
+        Suspects are in `Claims.ready` until they start.
+        """
+        deadline = time.monotonic() + seconds
         while len(self._claims.open) - len(self._claims.ready) > self._pump.held[0]:
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline:
                 return False
-            await asyncio.sleep(LOOK / 5)
+            await asyncio.sleep(POLL_SECONDS / 5)
         return True
 
     async def note_begin(self, suspects: Sequence[NatsDelivery], alone: bool) -> bool:
-        """See `Evidence.note_begin`."""
-        for one in suspects:
-            one.clear_blame()
+        """Store in their notes that suspects start.
+
+        Return False if one was lost meanwhile; see `Evidence.note_begin`.
+        """
+        for delivery in suspects:
+            delivery.clear_blame()
             if alone:
-                one.crashes = mark(one.crashes, ALONE)
-        await self._claims.note_holder(suspects)
-        if any(one.lost for one in suspects):
-            for one in suspects:
-                one.clear_blame()
+                delivery.crashes = mark(delivery.crashes, ALONE)
+        await self._claims.store_holder(suspects)
+        if any(delivery.lost for delivery in suspects):
+            for delivery in suspects:
+                delivery.clear_blame()
             return False
         return True
 
     async def note_end(self, suspects: Sequence[NatsDelivery], survived: bool) -> None:
-        """See `Evidence.note_end`."""
+        """If a suspect has `survived` its run, store that in its note; see `Evidence.note_end`."""
         if survived:
             suspects[0].crashes = mark(suspects[0].crashes, SURVIVED)
-            await self._claims.note_holder(suspects)
+            await self._claims.store_holder(suspects)

@@ -1,4 +1,7 @@
-"""A message as a consumer delivers it, and what its note adds."""
+"""A message as a consumer delivers it, and what its note adds.
+
+A *note* is the state of a message in the key-value bucket; see `group`.
+"""
 
 from __future__ import annotations
 
@@ -9,32 +12,37 @@ from typing import Final
 from streamfw.broker import Delivery
 from streamfw.brokerkit import NO_HEADERS
 from streamfw.brokerkit.suspects import ALONE, SURVIVED
-from streamfw_nats.envelope import opened
-from streamfw_nats.group import Note
+from streamfw_nats.envelope import decode_envelope
+from streamfw_nats.group import MessageNote
 from streamfw_nats.jetstream import SECOND
 
 ORIGIN_CONSUMER: Final = "streamfw-origin-consumer"
-"""In the dead letter of a `NatsConsumer`: its durable name, which the group's name does not tell."""
+"""In the dead letter of a `NatsConsumer`: its durable name, which the group's name does not reveal."""
 
 
 class NatsDelivery(Delivery, gc=False, kw_only=True):
-    """`stamp`, `due` and `crashes` are those of `Note`.
+    """A delivered message of JetStream. `stamp`, `due` and `crashes` are those of `MessageNote`.
 
-    - `receipt`: the subject for answers about it. `sequence`: its place in the stream.
-    - `number`: its place among all deliveries of the consumer. `backlog`: the unread messages behind it.
-    - `unexplained`: the server has delivered it before, and its note has not been read yet.
-    - `needs_note`: giving it back without a note would look like a crash. `revision`: of the note that we wrote last.
-    - `overdue`: its lease has ended while its handler ran. `finishing`: its acknowledgement was sent.
-    - `retried`: `attempt` and `due` are those of its retry. `returned`: its NAK was sent, perhaps in vain.
-    - `joined`: the durable name, if it comes from a `NatsConsumer`.
+    - `receipt`: the subject for its acknowledgements.
+    - `sequence`: its position in the stream.
+    - `consumer_sequence`: its position among all deliveries of the consumer.
+    - `backlog`: the number of unread messages after it.
+    - `has_unread_note`: the server has delivered it before, and its note has not been read yet.
+    - `needs_note`: releasing it without a note would look like a crash.
+    - `revision`: of the note that we wrote last. 0: we wrote none. -1: a write may have taken effect.
+    - `overdue`: its lease has ended while its handler ran.
+    - `finishing`: its acknowledgement was sent.
+    - `retried`: `attempt` and `due` are those of its retry.
+    - `nak_sent`: its NAK was sent, perhaps in vain.
+    - `joined_durable`: the durable name, if it comes from a `NatsConsumer`.
     """
 
     receipt: bytes
     sequence: int
-    number: int
+    consumer_sequence: int
     stamp: int
     backlog: int
-    unexplained: bool
+    has_unread_note: bool
     needs_note: bool
     due: float = 0.0
     crashes: int = 0
@@ -42,19 +50,19 @@ class NatsDelivery(Delivery, gc=False, kw_only=True):
     overdue: bool = False
     finishing: bool = False
     retried: bool = False
-    returned: bool = False
-    joined: str = ""
+    nak_sent: bool = False
+    joined_durable: str = ""
 
     @property
     def note_key(self) -> str:
         """The key of its note."""
         return f"note.{self.sequence}"
 
-    def explain(self, note: Note | None, is_excused: bool, was_full: bool) -> None:
+    def apply_note(self, note: MessageNote | None, is_excused: bool, was_full: bool) -> None:
         """Continue from the note of an earlier delivery. `is_excused`: that one may never have reached a process.
 
-        A process writes a note before it gives a message back, and before it begins a redelivery. So a missing note, or
-        one with a holder, means that a process died with the message. A death during a pause uses no attempt.
+        A process writes a note before it releases a message, and before it starts a redelivery. So a missing note, or
+        one with a holder, means that a process died with the message. A death during a retry's delay uses no attempt.
         If the server `was_full`, that process may only have been unable to write.
         """
         now = time.time()
@@ -69,17 +77,17 @@ class NatsDelivery(Delivery, gc=False, kw_only=True):
             self.attempt += 1
             self.crashes += 1
             self.due = now
-        self.unexplained = False
+        self.has_unread_note = False
 
     def clear_blame(self) -> None:
-        """Note that the next crash does not prove this message guilty, although it ran alone before."""
+        """Record that the next crash does not prove this message guilty, although it ran alone before."""
         if ALONE <= self.crashes < SURVIVED:
             self.crashes %= ALONE
 
-    def note(self, holder: str = "", holds_key: bool = False) -> Note:
+    def to_note(self, holder: str = "", holds_key: bool = False) -> MessageNote:
         """Return its state for the bucket."""
         error = self.last_error.encode(errors="replace").decode()
-        return Note(self.stamp, self.attempt, error, holder, self.due, self.crashes, holds_key)
+        return MessageNote(self.stamp, self.attempt, error, holder, self.due, self.crashes, holds_key)
 
     def due_again(self) -> float:
         """See `Delivery.due_again`."""
@@ -87,10 +95,10 @@ class NatsDelivery(Delivery, gc=False, kw_only=True):
 
     def origin_headers(self) -> Mapping[str, str]:
         """See `Delivery.origin_headers`."""
-        return {ORIGIN_CONSUMER: self.joined} if self.joined else {}
+        return {ORIGIN_CONSUMER: self.joined_durable} if self.joined_durable else {}
 
 
-def delivery_of(stream: str, subject: bytes, receipt: bytes, body: bytes, block: bytes | None) -> NatsDelivery:
+def parse_delivery(stream: str, subject: bytes, receipt: bytes, body: bytes, raw_headers: bytes | None) -> NatsDelivery:
     """Read a delivered message.
 
     Its receipt is ``$JS.ACK.STREAM.CONSUMER.COUNT.SEQUENCE.NUMBER.STAMP.BACKLOG``. Newer servers may put a domain and
@@ -98,11 +106,23 @@ def delivery_of(stream: str, subject: bytes, receipt: bytes, body: bytes, block:
     """
     tokens = receipt.split(b".")
     count, sequence, number, stamp, backlog = map(int, tokens[4:] if len(tokens) == 9 else tokens[6:11])
-    message_id, key, headers = opened(block)
+    message_id, key, headers = decode_envelope(raw_headers)
     has_headers = headers is not NO_HEADERS
     return NatsDelivery(
-        name=subject.decode("utf-8", "surrogateescape"), body=body, message_id=message_id or f"{stream}-{sequence}",
-        key=key, timestamp=stamp / SECOND, raw_headers=headers, may_ask=has_headers, may_expire=has_headers,
-        timed_id=not message_id, receipt=receipt, sequence=sequence, number=number, stamp=stamp, backlog=backlog,
-        unexplained=count > 1, needs_note=count == 1,
-    )  # fmt: skip
+        name=subject.decode("utf-8", "surrogateescape"),
+        body=body,
+        message_id=message_id or f"{stream}-{sequence}",
+        key=key,
+        timestamp=stamp / SECOND,
+        raw_headers=headers,
+        may_ask=has_headers,
+        may_expire=has_headers,
+        timed_id=not message_id,
+        receipt=receipt,
+        sequence=sequence,
+        consumer_sequence=number,
+        stamp=stamp,
+        backlog=backlog,
+        has_unread_note=count > 1,
+        needs_note=count == 1,
+    )

@@ -1,4 +1,4 @@
-"""The source of replies: a plain subscription, without a stream."""
+"""The source of replies and broadcasts: a plain subscription, without a stream."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ from collections.abc import Callable, Sequence
 from streamfw.broker import REPLY_PREFIX, Delivery, Health, Settlement, Source
 from streamfw.brokerkit import BrokerError, SettleError, Signal
 from streamfw.message import CORRELATION_ID
-from streamfw_nats.client import Client
-from streamfw_nats.envelope import opened
+from streamfw_nats.client import NatsClient
+from streamfw_nats.envelope import decode_envelope
 from streamfw_nats.wire import Listener, Wire
 
 
 class InboxSource(Source):
-    """See `Source`. Nothing is stored, so there is nothing to settle. `on_close` is called with the source."""
+    """A `Source` of replies or broadcasts. Nothing is stored, so there is nothing to settle.
 
-    def __init__(self, client: Client, name: str, on_close: Callable[[Source], None]) -> None:
+    `on_close` is called with the source.
+    """
+
+    def __init__(self, client: NatsClient, name: str, on_close: Callable[[Source], None]) -> None:
         self._client = client
         self._name = name
         self._on_close = on_close
@@ -23,10 +26,10 @@ class InboxSource(Source):
         if client.settings.inbox_prefix is not None and name.startswith(REPLY_PREFIX):
             self.subject = f"{client.settings.inbox_prefix}.{name}"
             self.reply_address = self.subject  # requests name this address, if a source has one
-        self._replies: list[Delivery] = []
-        self._changed = Signal()
+        self._replies: list[Delivery] = []  # received, and not fetched yet
+        self._changed = Signal()  # wakes `fetch`
         self._failure: BrokerError | None = None
-        self._subscribed: tuple[Wire, int] | None = None
+        self._subscription: tuple[Wire, int] | None = None  # the connection, and the subscription's id on it
         self._stopped = False
 
     async def reopen(self) -> None:
@@ -34,16 +37,19 @@ class InboxSource(Source):
         wire = await self._client.wire()
         self._unsubscribe()
         self._failure = None
-        self._subscribed = wire, wire.listen(Listener(self.subject.encode(), self._receive, self._fail))
+        self._subscription = wire, wire.subscribe(Listener(self.subject.encode(), self._receive, self._fail))
         await wire.ping(self._client.settings.command_timeout)
         self._raise_failure()
 
-    def _receive(self, subject: bytes, reply: bytes, body: bytes, block: bytes | None) -> None:
-        self.add(body, block)
+    def _receive(self, subject: bytes, reply: bytes, body: bytes, raw_headers: bytes | None) -> None:
+        self.add(body, raw_headers)
 
-    def add(self, body: bytes, block: bytes | None, correlation_id: str | None = None) -> None:
-        """Take a reply. `correlation_id` is that of its request, which a core NATS service does not repeat."""
-        message_id, key, headers = opened(block)
+    def add(self, body: bytes, raw_headers: bytes | None, correlation_id: str | None = None) -> None:
+        """Queue a reply for `fetch`.
+
+        `correlation_id` is that of its request, which a core NATS service does not repeat.
+        """
+        message_id, key, headers = decode_envelope(raw_headers)
         if correlation_id is not None:
             headers = headers.merged({CORRELATION_ID: correlation_id})
         self._replies.append(Delivery(name=self._name, body=body, message_id=message_id, key=key, raw_headers=headers))
@@ -54,6 +60,7 @@ class InboxSource(Source):
         self._changed.set()
 
     def _raise_failure(self) -> None:
+        """Raise a copy of the subscription's error, if it has one."""
         if self._failure is not None:
             raise type(self._failure)(str(self._failure))
 
@@ -80,9 +87,9 @@ class InboxSource(Source):
         self._changed.set()
 
     def _unsubscribe(self) -> None:
-        if self._subscribed is not None:
-            wire, sid = self._subscribed
-            wire.forget(sid)
+        if self._subscription is not None:
+            wire, sid = self._subscription
+            wire.drop_subscription(sid)
 
     async def flush(self, deadline: float) -> None:
         """See `Source.flush`."""

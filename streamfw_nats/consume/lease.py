@@ -1,11 +1,11 @@
-"""Keeps the messages and the lock of one source, and gives them up in time if the server cannot be reached.
+"""Renews the messages and the lock of one source, and gives them up in time if the server cannot be reached.
 
 Theory of operation
     The server delivers a message again after the consumer's ``ack_wait``, and another process takes the lock after the
-    member's term. A renewal extends both, ten times per term. After 95 % of a term without one, the lease *lapses*:
+    member's term. A renewal extends both, ten times per term. After 95 % of a term without one, the lease *expires*:
 
-    - Messages that have not begun are dropped, because another process may have them.
-    - With an order, running handlers are cancelled too. Otherwise they go on, and their success still counts.
+    - Messages that have not started are dropped, because another process may have them.
+    - In an ordered source, running handlers are cancelled too. Otherwise they go on, and their success still counts.
     - Afterwards the source waits a little before it pulls, so that others can renew after an outage of all.
 """
 
@@ -30,28 +30,29 @@ from streamfw.brokerkit import (
 )
 from streamfw_nats.client import log
 from streamfw_nats.errors import NoResponders
-from streamfw_nats.group import Group
+from streamfw_nats.group import ConsumerGroup
 from streamfw_nats.jetstream import ConsumerInfo
 from streamfw_nats.topology import Topology
 from streamfw_nats.wire import Wire
 
 from .claims import Claims
-from .members import Members
+from .members import Membership
 
 
-class Lease:
-    """It creates a deleted consumer or bucket again, if it may. `on_loss` is called after each lapse.
+class SourceLease:
+    """The lease of one source on its messages, its membership and its lock. `on_loss` is called after each expiry.
 
-    `consumer` is the consumer as it was when the connection was last checked.
+    It creates a deleted consumer or bucket again, if it may. `consumer` is the consumer as it was when the connection
+    was last checked.
     """
 
     def __init__(
         self,
         topology: Topology,
-        group: Group,
+        group: ConsumerGroup,
         subscription: Subscription,
         consumer: ConsumerInfo,
-        members: Members,
+        members: Membership,
         claims: Claims,
         on_loss: Callable[[], None],
         owner: Supervisor,
@@ -63,34 +64,35 @@ class Lease:
         self._topology = topology
         self._subscription = subscription
         self._on_loss = on_loss
-        self.consumer = consumer
+        self.consumer = consumer  # see `checked_wire`
         self.trouble = Trouble(log, f"renewing the messages of {subscription.name!r}")
-        self.is_draining = False
+        self.is_draining = False  # the source has stopped fetching
         self._loop = asyncio.get_running_loop()
-        self._checked: Wire | None = None
-        self._valid_until = -math.inf
-        self._has_lapsed = False
+        self._checked_wire: Wire | None = None  # the connection on which `consumer` was read
+        self._valid_until = -math.inf  # loop time
+        self._has_expired = False  # since the last renewal
+        # Loop time before which others may renew first; infinity: the wait starts with the next fetch.
         self._grace_until = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None  # fires when the lease would expire
         self._tasks = owner.child()
-        self._due = asyncio.Event()
+        self._renew_now = asyncio.Event()
 
     @property
     def term(self) -> float:
         """The seconds for which a renewal holds. No other process pulls while this one has the lock."""
-        own = self._members.me.term
-        return own if self._members.me.ordered else min(own, self.consumer.config.lease)
+        member_term = self._members.me.term
+        return member_term if self._members.me.ordered else min(member_term, self.consumer.config.lease)
 
     @property
-    def patience(self) -> float:
-        """The seconds that a renewal waits for an answer. A silent connection is replaced then."""
+    def renewal_timeout(self) -> float:
+        """The seconds that a renewal waits for a reply. An unresponsive connection is replaced then."""
         return min(longest_silence(self.term), self._group.jetstream.client.settings.command_timeout)
 
     @property
     def may_pull(self) -> bool:
         """Whether the lease is valid, and the others have had their time to renew."""
         self.check()
-        if self._has_lapsed:
+        if self._has_expired:
             return False
         if self._grace_until == math.inf:
             self._grace_until = self._loop.time() + grace_of(self.term)
@@ -98,39 +100,51 @@ class Lease:
 
     async def begin(self) -> None:
         """Join the group, and start renewing. Raises `BrokerError`."""
-        sent = self._loop.time()
+        sent_at = self._loop.time()
         await self._members.renew()
-        self._extend(sent)
-        keep_renewing(self._tasks, "leases", self._keep, self.term, self.trouble, self._due, RENEW_AFTER * self.term)
+        self._extend(sent_at)
+        keep_renewing(
+            self._tasks, "leases", self._renewal_step, self.term, self.trouble, self._renew_now, RENEW_AFTER * self.term
+        )
 
     async def close(self) -> None:
         """Stop renewing."""
         await self._tasks.close()
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
 
-    async def wire(self) -> Wire:
-        """Return a connection on which the receipts mean the same messages as before. Raises `BrokerError`."""
+    async def checked_wire(self) -> Wire:
+        """Return a connection on which the ack subjects mean the same messages as before. Raises `BrokerError`.
+
+        On a new connection, it reads the consumer first. If that was recreated or has lost deliveries, the lease
+        expires.
+        """
         wire = await self._group.jetstream.client.wire()
-        if wire is self._checked:
+        if wire is self._checked_wire:
             return wire
-        held = list(self._claims.open.values())
-        consumer = await self._group.jetstream.consumer(self._group.stream, self._group.durable, self.patience)
-        consumer = consumer or await self._register()
-        before = self.consumer.created
-        now = consumer.created
-        is_new = before is not None and now is not None and abs((now - before).total_seconds()) > 1
+        in_flight = list(self._claims.open.values())
+        consumer = await self._group.jetstream.consumer(self._group.stream, self._group.durable, self.renewal_timeout)
+        consumer = consumer or await self._recreate_group()
+        old_created = self.consumer.created
+        new_created = consumer.created
+        was_recreated = (
+            old_created is not None and new_created is not None and abs((new_created - old_created).total_seconds()) > 1
+        )
         self.consumer = consumer
-        self._checked = wire
-        if any(is_new or one.sequence > consumer.delivered.stream_seq for one in held if self._claims.holds(one)):
+        self._checked_wire = wire
+        if any(
+            was_recreated or delivery.sequence > consumer.delivered.stream_seq
+            for delivery in in_flight
+            if self._claims.owns(delivery)
+        ):
             log.warning("%s has forgotten messages that this process has, so they are given up", self._group)
-            self._lapse(keep_running=False)
+            self._expire(keep_running=False)
         return wire
 
-    async def _register(self) -> ConsumerInfo:
+    async def _recreate_group(self) -> ConsumerInfo:
         """Create a deleted group again. A consumer that streamfw may not create is an outage until it is back."""
         try:
-            group, consumer = await self._topology.register(self._subscription, ())
+            group, consumer = await self._topology.ensure_group(self._subscription, ())
         except BrokerRefused as error:
             raise BrokerUnavailable(str(error)) from None
         if group.stream != self._group.stream:
@@ -140,75 +154,85 @@ class Lease:
         log.warning("%s was deleted, and is created again; its messages are lost", group)
         return consumer
 
-    def doubt(self) -> None:
-        """Let `wire` look at the consumer again, after an error."""
-        self._checked = None
+    def require_recheck(self) -> None:
+        """Let `checked_wire` read the consumer again, after an error."""
+        self._checked_wire = None
 
-    async def _keep(self) -> float | None:
+    async def _renewal_step(self) -> float | None:
+        """Renew once, and return the seconds until the next renewal."""
         try:
             await self._renew()
         except BrokerError:
-            self.doubt()
+            self.require_recheck()
             raise
         return RENEW_AFTER * self.term  # which follows the consumer's settings
 
     async def _renew(self) -> None:
-        wire = await self.wire()
+        """Send the heartbeats of the messages, and renew the membership and the lock."""
+        wire = await self.checked_wire()
         self.check()
-        sent = self._loop.time()
-        await self._claims.renew(wire, self.term, self.patience)
+        sent_at = self._loop.time()
+        await self._claims.renew(wire, self.term, self.renewal_timeout)
         try:
-            is_kept = await self._members.renew(self.patience)
+            still_has_lock = await self._members.renew(self.renewal_timeout)
         except NoResponders:
-            await self._topology.require_bucket([self._subscription], self.patience)
+            await self._topology.require_bucket([self._subscription], self.renewal_timeout)
             raise
         self.check()
-        if not is_kept:
-            self._lapse(keep_running=False)
-        self._extend(sent)
+        if not still_has_lock:
+            self._expire(keep_running=False)
+        self._extend(sent_at)
 
-    def _extend(self, sent: float) -> None:
-        if self._has_lapsed and not self._members.me.ordered:
-            self._grace_until = math.inf  # it begins with the next fetch
-        self._valid_until = sent + self.term * VALID_FOR
-        self._has_lapsed = False
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_at(self._valid_until + 0.001, self._vouch)
-        self._vouch()
+    def _extend(self, sent_at: float) -> None:
+        """Count the lease's term from `sent_at`, when the successful renewal was sent."""
+        if self._has_expired and not self._members.me.ordered:
+            self._grace_until = math.inf  # the wait starts with the next fetch
+        self._valid_until = sent_at + self.term * VALID_FOR
+        self._has_expired = False
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = self._loop.call_at(self._valid_until + 0.001, self._report_validity)
+        self._report_validity()
 
-    def _vouch(self) -> None:
-        """The pump also calls this before a handler begins, if the process was suspended or its event loop blocked."""
+    def _report_validity(self) -> None:
+        """Tell the pump for how long its deliveries stay valid.
+
+        The pump also calls this before a handler starts, if the process was suspended or its event loop blocked.
+        """
         self.check()
-        left = self.term if self._has_lapsed else self._valid_until - self._loop.time()
-        self._pump.claims_valid_for(left, self._vouch)
+        seconds_left = self.term if self._has_expired else self._valid_until - self._loop.time()
+        self._pump.claims_valid_for(seconds_left, self._report_validity)
 
     def check(self) -> None:
-        """Let the lease lapse if its time is over."""
-        if not self._has_lapsed and self._loop.time() >= self._valid_until:
-            self._lapse(keep_running=not self._members.me.ordered)
+        """Let the lease expire if its time is over."""
+        if not self._has_expired and self._loop.time() >= self._valid_until:
+            self._expire(keep_running=not self._members.me.ordered)
 
-    def _lapse(self, keep_running: bool) -> None:
-        self._has_lapsed = True
-        self._members.lapse()
-        begun = set(map(id, self._pump.at_work())) - set(map(id, self._pump.not_yet_begun()))
-        held = list(self._claims.open.values())
-        running = [one for one in held if id(one) in begun or one.finishing]
-        for one in running:
-            one.overdue = True
-        self._claims.lose([one for one in held if not one.overdue], unbegun=True)
+    def _expire(self, keep_running: bool) -> None:
+        """Give up the lock and the unstarted messages.
+
+        Running ones become overdue, and are lost unless `keep_running`.
+        """
+        self._has_expired = True
+        self._members.give_up_lock()
+        started_ids = set(map(id, self._pump.at_work())) - set(map(id, self._pump.not_yet_begun()))
+        in_flight = list(self._claims.open.values())
+        running = [delivery for delivery in in_flight if id(delivery) in started_ids or delivery.finishing]
+        for delivery in running:
+            delivery.overdue = True
+        self._claims.lose([delivery for delivery in in_flight if not delivery.overdue], unstarted=True)
         if not keep_running:
             self._claims.lose(running)
-        if held:
-            log.warning("the lease of %d messages of %s has ended", len(held), self._group)
+        if in_flight:
+            log.warning("the lease of %d messages of %s has ended", len(in_flight), self._group)
         self._loop.call_soon(self.drop_lost)
-        self._due.set()
+        self._renew_now.set()
         self._on_loss()
 
     def drop_lost(self) -> None:
-        """Let the pump forget the lost deliveries, and cancel their handlers if there is an order."""
+        """Let the pump forget the lost deliveries, and cancel their handlers if the source is ordered."""
         self._pump.hold()
-        if self.is_draining:  # the pump is held for good
+        if self.is_draining:  # the pump is paused for good
             self._pump.cancel_ordered(lambda delivery: delivery.lost)
         else:
             self._pump.release(drop=lambda delivery: delivery.lost)

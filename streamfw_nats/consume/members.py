@@ -12,29 +12,29 @@ import time
 from typing import Final
 
 from streamfw_nats.errors import Full
-from streamfw_nats.group import Entry, Group, Member, Write
+from streamfw_nats.group import ConsumerGroup, GroupMember, KeyEntry, KeyWrite
 
 _LOCK: Final = "lock"
-_NO_ROOM: Final = (
+_FULL_ADVICE: Final = (
     "an ordered group needs room for its lock: raise the storage limit of the server or the account, or delete messages"
 )
 
 
-class Members:
-    """One process's view. Each method raises `BrokerError`.
+class Membership:
+    """One process's view of its group's members and lock. Each method raises `BrokerError`.
 
-    `me` is this process. `others` are the living ones at the last `look`. `has_lock`: it is this process's turn.
+    `me` is this process. `others` are the living ones at the last `refresh`.
     """
 
-    def __init__(self, group: Group, term: float, ordered: bool) -> None:
+    def __init__(self, group: ConsumerGroup, term: float, ordered: bool) -> None:
         self._group = group
-        self.me = Member(secrets.token_hex(8), term, ordered)
-        self.others: list[Member] = []
-        self.other_sweeps = False
+        self.me = GroupMember(secrets.token_hex(8), term, ordered)
+        self.others: list[GroupMember] = []
+        self.is_other_sweeping = False  # see `recovery`
         self._key = f"member.{self.me.name}"
-        self._seen: dict[str, tuple[int, float]] = {}  # the revision of each key, and since when it is known
-        self._lock_revision = 0
-        self._locking = asyncio.Lock()
+        self._seen_revisions: dict[str, tuple[int, float]] = {}  # the revision of each key, and since when it is known
+        self._lock_revision = 0  # of our last write of the lock, or 0 without the lock
+        self._lock_mutex = asyncio.Lock()  # serializes this process's writes of the lock
 
     @property
     def has_lock(self) -> bool:
@@ -42,68 +42,80 @@ class Members:
         return self._lock_revision > 0
 
     async def renew(self, timeout: float | None = None) -> bool:
-        """Give a sign of life. Return False if another process has taken the lock."""
-        async with self._locking:
-            await self._group.write_if_room([Write(self._key, self.me)], timeout)
+        """Write this member's key again, and the lock if it has it.
+
+        Return False if another process has taken the lock.
+        """
+        async with self._lock_mutex:
+            await self._group.write_unless_full([KeyWrite(self._key, self.me)], timeout)
             if not self.has_lock or await self._write_lock(self._lock_revision, timeout):
                 return True
-            entry = (await self._group.read([_LOCK], Member, timeout)).get(_LOCK)  # an answer may have been lost
+            entry = (await self._group.read([_LOCK], GroupMember, timeout)).get(_LOCK)  # a reply may have been lost
             return entry is not None and entry.value == self.me and await self._write_lock(entry.revision, timeout)
 
     async def _write_lock(self, expected: int, timeout: float | None = None) -> bool:
+        """Write our name into the lock if it has the revision `expected`. Return whether that has worked."""
         try:
-            (revision,) = await self._group.write([Write(_LOCK, self.me, expected)], timeout)
+            (revision,) = await self._group.write([KeyWrite(_LOCK, self.me, expected)], timeout)
         except Full as error:
-            raise Full(f"{error}; {_NO_ROOM}") from None
+            raise Full(f"{error}; {_FULL_ADVICE}") from None
         self._lock_revision = revision or self._lock_revision
         return revision > 0
 
     async def take_lock(self, timeout: float) -> bool:
         """Take the lock if it is free or has expired. Return whether this process has it."""
-        entry = (await self._group.read([_LOCK], Member)).get(_LOCK)
-        if entry is None and _LOCK in self._seen:  # it was deleted, and its owner may not have noticed yet
-            entry = Entry(Member("unknown", self.me.term), 0, 0.0)
+        entry = (await self._group.read([_LOCK], GroupMember)).get(_LOCK)
+        if entry is None and _LOCK in self._seen_revisions:  # it was deleted, and its owner may not have noticed yet
+            entry = KeyEntry(GroupMember("unknown", self.me.term), 0, 0.0)
         if entry is not None and entry.value.name not in ("", self.me.name) and not self._has_expired(_LOCK, entry):
             return False
-        await self.look()
-        if not all(other.ordered for other in self.others):  # they have messages, in a deploy that adds the order
+        await self.refresh()
+        # They have messages, in a deploy that makes the subscriber ordered.
+        if not all(other.ordered for other in self.others):
             return False
-        async with self._locking:
+        async with self._lock_mutex:
             return await self._write_lock(entry.revision if entry else 0, timeout)
 
-    def lapse(self) -> None:
-        """Give the lock up after an outage. The others may have had the same outage, so their terms begin again."""
+    def give_up_lock(self) -> None:
+        """Give the lock up after an outage. The others may have had the same outage, so their terms start again."""
         self._lock_revision = 0
         self._restart_terms()
 
     def _restart_terms(self) -> None:
-        self._seen = {key: seen for key, seen in self._seen.items() if key == _LOCK}
+        """Forget since when the members' revisions are known, so that each gets a full term again."""
+        self._seen_revisions = {key: seen for key, seen in self._seen_revisions.items() if key == _LOCK}
 
-    async def look(self) -> list[Member]:
+    async def refresh(self) -> list[GroupMember]:
         """Update `others`. Remove the members that have died, and return them."""
         keys = [key for key in await self._group.keys("member.*") if key != self._key]
-        entries = await self._group.read(keys, Member)
+        entries = await self._group.read(keys, GroupMember)
         if self._group.may_lack_keys:
             self._restart_terms()
         dead = {key: entry.value for key, entry in entries.items() if self._has_expired(key, entry)}
         await self._group.delete(dead)
         self.others = [entry.value for key, entry in entries.items() if key not in dead]
-        self.other_sweeps = any(other.sweeping for other in self.others)
-        self._seen = {key: seen for key, seen in self._seen.items() if key == _LOCK or key in entries}
+        self.is_other_sweeping = any(other.sweeping for other in self.others)
+        self._seen_revisions = {
+            key: seen for key, seen in self._seen_revisions.items() if key == _LOCK or key in entries
+        }
         return list(dead.values())
 
-    def _has_expired(self, key: str, entry: Entry[Member]) -> bool:
-        revision, since = self._seen.get(key, (0, 0.0))
+    def _has_expired(self, key: str, entry: KeyEntry[GroupMember]) -> bool:
+        """Return whether this process has seen the key's revision for a whole term.
+
+        A new revision starts that clock.
+        """
+        revision, since = self._seen_revisions.get(key, (0, 0.0))
         if revision != entry.revision:
-            self._seen[key] = entry.revision, time.monotonic()
+            self._seen_revisions[key] = entry.revision, time.monotonic()
             return False
         return time.monotonic() - since >= entry.value.term
 
     async def leave(self) -> None:
         """Free the lock, and leave the group. On a full server, the lock expires instead."""
-        lock = (await self._group.read([_LOCK], Member)).get(_LOCK) if self.me.ordered else None
-        writes = [Write("left", self.me)]
+        lock = (await self._group.read([_LOCK], GroupMember)).get(_LOCK) if self.me.ordered else None
+        writes = [KeyWrite("left", self.me)]
         if lock is not None and lock.value == self.me:
-            writes.append(Write(_LOCK, Member(), lock.revision))
-        await self._group.write_if_room(writes)
+            writes.append(KeyWrite(_LOCK, GroupMember(), lock.revision))
+        await self._group.write_unless_full(writes)
         await self._group.delete([self._key])

@@ -1,4 +1,4 @@
-"""Pull requests: asks a consumer for messages, one request at a time.
+"""Pull requests: requests messages from a consumer, one request at a time.
 
 NATS 2.9.10 miscounts a redelivery that is due while the request of a killed process is still open, and rarely a retry
 that is due just as a request expires. That message is then late by ``ack_wait``, and another one may come twice.
@@ -16,25 +16,25 @@ import msgspec
 
 from streamfw.brokerkit import BrokerError, BrokerUnavailable, Signal
 from streamfw_nats.errors import Unanswered
-from streamfw_nats.group import Group
+from streamfw_nats.group import ConsumerGroup
 from streamfw_nats.jetstream import SECOND, ConsumerConfig
-from streamfw_nats.wire import Listener, Request, Wire, command, status_of
+from streamfw_nats.wire import Listener, Request, Wire, publish_command, status_of
 
-from .delivery import NatsDelivery, delivery_of
+from .delivery import NatsDelivery, parse_delivery
 
-_LATE: Final = 5.0  # seconds of silence beyond its expiry, after which a request counts as lost
-_GATHER: Final = 0.02  # seconds that the first message waits for the others of its request
+_SILENCE_SECONDS: Final = 5.0  # beyond its expiry, after which a request counts as lost
+_LINGER_SECONDS: Final = 0.02  # how long the first message waits for the others of its request
 
 
 class Puller:
-    """Passes each message to `receive`, until `close`.
+    """Sends the pull requests of one group, and passes each message to `receive`, until `close`.
 
     - `is_open`: a request may still bring messages. `is_empty`: the last one has found none.
     - `failure`: why the last request has failed. Messages may have been lost on their way then.
     - `changed` is set when a request ends, or has brought its first messages.
     """
 
-    def __init__(self, group: Group, receive: Callable[[NatsDelivery], None]) -> None:
+    def __init__(self, group: ConsumerGroup, receive: Callable[[NatsDelivery], None]) -> None:
         self._group = group
         self._receive = receive
         self._subject = f"$JS.API.CONSUMER.MSG.NEXT.{group.stream}.{group.durable}".encode()
@@ -42,44 +42,51 @@ class Puller:
         self.is_open = False
         self.is_empty = False
         self.failure: BrokerError | None = None
-        self._wire: Wire | None = None
-        self._inbox = b""
-        self._reply = b""
-        self._sid = 0
-        self._requests = 0
-        self._wanted = 0
-        self._missing = 0
-        self._largest = 1024 * 1024  # bytes of a body in the last answer; at first, the server's usual limit
-        self._timers: list[asyncio.TimerHandle] = []
+        self._wire: Wire | None = None  # the connection that has our subscription
+        self._inbox = b""  # the prefix of the reply subjects
+        self._reply_subject = b""  # of the last request
+        self._sid = 0  # the id of the subscription
+        self._request_count = 0  # numbers the reply subjects
+        self._batch_size = 0  # of the last request
+        self._outstanding = 0  # its messages that have not arrived
+        self._largest_body = 1024 * 1024  # bytes, in the last batch; at first, the server's usual limit
+        self._timers: list[asyncio.TimerHandle] = []  # of the open request
 
     def request(self, wire: Wire, config: ConsumerConfig, count: int, max_bytes: int, seconds: float) -> None:
-        """Ask for the messages that are there, or wait `seconds` for the first. Their size is only estimated, because
-        older servers lose track of a redelivery that exceeds the ``max_bytes`` of a request."""
+        """Request the messages that are there, or wait `seconds` for the first.
+
+        Their size is only estimated, because older servers lose track of a redelivery that exceeds the ``max_bytes`` of
+        a request.
+        """
         if wire is not self._wire:
             self.close()
             self._wire = wire
             self._inbox = b"%b.pull.%b" % (wire.inbox, secrets.token_hex(4).encode())
-            self._sid = wire.listen(Listener(self._inbox + b".*", self._arrived, self._fail, self._subject))
-        self._wanted = max(1, min(count, max_bytes // self._largest, config.max_batch or count))
-        self._missing = self._wanted
-        self._requests += 1
-        self._reply = b"%b.%d" % (self._inbox, self._requests)
-        body = {"batch": self._wanted, "no_wait": True}
+            self._sid = wire.subscribe(Listener(self._inbox + b".*", self._on_message, self._fail, self._subject))
+        self._batch_size = max(1, min(count, max_bytes // self._largest_body, config.max_batch or count))
+        self._outstanding = self._batch_size
+        self._request_count += 1
+        self._reply_subject = b"%b.%d" % (self._inbox, self._request_count)
+        body = {"batch": self._batch_size, "no_wait": True}
         if config.max_expires:
             seconds = min(seconds, config.max_expires / SECOND)
         if seconds:
             # NATS 2.9.10 drops a request that expires just as a retry is due, and may repeat the last message. With a
-            # fixed expiry, pauses of round lengths would often end at that moment.
+            # fixed expiry, delays of round lengths would often end at that moment.
             body["expires"] = int(seconds * random.uniform(0.7, 1.0) * SECOND)
         self.is_open = True
         self.is_empty = False
-        self._timers = [asyncio.get_running_loop().call_later(seconds + _LATE, self._check, self._missing)]
-        wire.send(command(Request(wire.in_domain(self._subject), msgspec.json.encode(body)), self._reply))
+        self._timers = [
+            asyncio.get_running_loop().call_later(seconds + _SILENCE_SECONDS, self._check_progress, self._outstanding)
+        ]
+        wire.send(
+            publish_command(Request(wire.in_domain(self._subject), msgspec.json.encode(body)), self._reply_subject)
+        )
         if wire.broken is not None:
             self._fail(wire.broken)
 
-    async def take(self, wire: Wire, config: ConsumerConfig, count: int) -> None:
-        """Ask for the messages that are there, and wait for all of them. Raises `BrokerError`."""
+    async def pull_available(self, wire: Wire, config: ConsumerConfig, count: int) -> None:
+        """Request the messages that are there, and wait for all of them. Raises `BrokerError`."""
         self.request(wire, config, count, 32 * 1024 * 1024, 0.0)
         while self.is_open:
             await self.changed.wait()
@@ -102,32 +109,36 @@ class Puller:
     def close(self) -> None:
         """End the open request at once. The server delivers the messages that are on their way again."""
         if self._wire is not None:
-            self._wire.forget(self._sid)
+            self._wire.drop_subscription(self._sid)
             self._wire = None
-        self._end()
+        self._end_request()
 
-    def _arrived(self, subject: bytes, receipt: bytes, body: bytes, headers: bytes | None) -> None:
+    def _on_message(self, subject: bytes, receipt: bytes, body: bytes, headers: bytes | None) -> None:
+        """Pass a message on. One without an ack subject is a status about a request."""
         if not receipt:
-            if subject == self._reply and self.is_open:
-                self._status(status_of(headers))
+            if subject == self._reply_subject and self.is_open:
+                self._on_status(status_of(headers))
             return
-        if self._missing == self._wanted:
-            self._largest = self._largest // 16 + 1
-            if self._wanted > 1:
-                self._timers.append(asyncio.get_running_loop().call_later(_GATHER, self.changed.set))
-        if len(body) > self._largest:
-            self._largest = len(body)
-        self._receive(delivery_of(self._group.stream, subject, receipt, body, headers))
-        self._missing -= 1
-        if self._missing <= 0:
-            self._end()
+        if self._outstanding == self._batch_size:
+            self._largest_body = self._largest_body // 16 + 1  # a new batch lowers the estimate
+            if self._batch_size > 1:
+                self._timers.append(asyncio.get_running_loop().call_later(_LINGER_SECONDS, self.changed.set))
+        if len(body) > self._largest_body:
+            self._largest_body = len(body)
+        self._receive(parse_delivery(self._group.stream, subject, receipt, body, headers))
+        self._outstanding -= 1
+        if self._outstanding <= 0:
+            self._end_request()
 
-    def _status(self, status: str) -> None:
-        """A status arrives like a message. See https://github.com/nats-io/nats-architecture-and-design, ADR-13."""
+    def _on_status(self, status: str) -> None:
+        """End or fail the open request according to the server's status.
+
+        See https://github.com/nats-io/nats-architecture-and-design, ADR-13.
+        """
         server = self._group.jetstream.client.server
         if status.startswith(("404", "408")):  # there are no more messages, or none has come in time
-            self.is_empty = self._missing == self._wanted and "Pending" not in status
-            self._end()
+            self.is_empty = self._outstanding == self._batch_size and "Pending" not in status
+            self._end_request()
         elif status.startswith("503"):
             self._fail(
                 BrokerUnavailable(f"{self._group} does not answer at {server}: it was deleted, or has no leader")
@@ -135,10 +146,15 @@ class Puller:
         elif not status.startswith("100"):  # 409 is a deleted consumer, a new leader, a shutdown, or a limit
             self._fail(BrokerUnavailable(f"{self._group} has ended a pull request at {server}: {status}"))
 
-    def _check(self, missing_before: int) -> None:
-        """A request dies without a word when its server or its consumer's leader does."""
-        if self._missing < missing_before:
-            self._timers.append(asyncio.get_running_loop().call_later(_LATE, self._check, self._missing))
+    def _check_progress(self, outstanding_before: int) -> None:
+        """Fail the request unless messages have arrived since the last check.
+
+        A request dies without notice when its server or its consumer's leader does.
+        """
+        if self._outstanding < outstanding_before:
+            self._timers.append(
+                asyncio.get_running_loop().call_later(_SILENCE_SECONDS, self._check_progress, self._outstanding)
+            )
         else:
             self._fail(
                 Unanswered(f"{self._group} has not answered a pull request at {self._group.jetstream.client.server}")
@@ -147,10 +163,10 @@ class Puller:
     def _fail(self, error: BrokerError) -> None:
         if self.is_open:
             self.failure = error
-            self._largest = 1024 * 1024  # the server cuts a connection off that has asked for too many bytes
+            self._largest_body = 1024 * 1024  # the server cuts a connection off that has asked for too many bytes
         self.close()
 
-    def _end(self) -> None:
+    def _end_request(self) -> None:
         self.is_open = False
         for timer in self._timers:
             timer.cancel()

@@ -1,1 +1,1 @@
-"""Administration: the status of queues, and dead letters."""
+"""Administration: the commands for queues, dead letters, own tables and replication slots."""

@@ -1,7 +1,7 @@
 """The administration of a Postgres broker, which has log tables in addition to the queues of all database brokers.
 
 A name may be a log, and each of its groups either shares a reader of that log or has a queue. `PostgresAdministration`
-answers for the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
+handles the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
 
 Each log also has a queue with the group `INTAKE`. Messages wait there until a reader moves them into the log, and
 delayed messages wait there until they are due.
@@ -23,10 +23,10 @@ from streamfw.contracts.administration import Administration, Discarding, Portio
 from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.features.shared.discarding import SharedRemoval
-from streamfw.features.shared.handover import forget, mark_forgotten
-from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in
+from streamfw.features.shared.handover import forget_group, mark_forgotten
+from streamfw.features.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
 from streamfw.message import Message, Outgoing
-from streamfw_postgres.access import Access
+from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable
 from streamfw_postgres.log.tables import INTAKE
@@ -37,32 +37,33 @@ from streamfw_postgres.wal.change import LogSource
 from .commands import PostgresStandardQueues, PostgresTableQueues
 
 # If a shared group and a queue have the same name and group, commands add this suffix to the shared group's name.
-_BESIDE_QUEUE: Final = " (log)"
+_LOG_GROUP_SUFFIX: Final = " (log)"
 
 
 class PostgresAdministration(Administration, Retrying, Discarding):
     """Runs the commands for logs and queues.
 
-    `publish` is the connection's method, with which a removal turns a message of a log into a dead letter.
+    `notify_available` wakes the subscribers of a queue. `publish` is the connection's method, with which a removal
+    turns a message of a log into a dead letter.
     """
 
     def __init__(
         self,
-        access: Access,
+        access: DatabaseAccess,
         routes: TableRoutes,
         own_tables: OwnTables,
         logs: PostgresLogs,
-        available: Callable[[str], None],
+        notify_available: Callable[[str], None],
         publish: Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]],
     ) -> None:
         self._access = access
         self._logs = logs
         self._publish = publish
-        tables = PostgresTableQueues(own_tables, routes, available)
-        self._standard = PostgresStandardQueues(access, routes, tables.role, available)
-        self._queues = DatabaseAdministration(routes, self._standard, tables, available)
+        tables = PostgresTableQueues(own_tables, routes, notify_available)
+        self._standard_queues = PostgresStandardQueues(access, routes, tables.connection, notify_available)
+        self._queues = DatabaseAdministration(routes, self._standard_queues, tables, notify_available)
 
-    async def _log_of(self, name: str, group: str) -> LogTable | None:
+    async def _log_of_group(self, name: str, group: str) -> LogTable | None:
         """Return the log that a group reads. Return None if the name is no log, or if the group has a queue."""
         for table in await self._logs.logs(name):
             if group == INTAKE or not await self._logs.has_queue(name, group):
@@ -71,7 +72,7 @@ class PostgresAdministration(Administration, Retrying, Discarding):
 
     def allow_estimates(self) -> None:
         """See `Administration.allow_estimates`."""
-        self._standard.allow_estimates()
+        self._standard_queues.allow_estimates()
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]:
         """See `DatabaseAdministration.registered_groups`."""
@@ -81,41 +82,44 @@ class PostgresAdministration(Administration, Retrying, Discarding):
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         """See `Administration.queues`. The intake of a log is replaced by the groups of that log."""
         self._access.check_open()
-        found: list[QueueStatus] = []
-        queues = {(one.name, one.group): one for one in await self._queues.queues(subscriptions)}
+        statuses: list[QueueStatus] = []
+        queues = {(status.name, status.group): status for status in await self._queues.queues(subscriptions)}
         for queue in queues.values():
             if queue.group != INTAKE:
-                found.append(queue)
+                statuses.append(queue)
                 continue
             for table in await self._logs.logs(queue.name):
                 with suppress(Removed):
-                    groups = await self._shared_groups(table)
+                    groups = await self._shared_group_statuses(table)
                     if not groups:
-                        found.append(await _status_without_groups(table))
-                    for one in groups:
-                        has_twin = (one.name, one.group) in queues
-                        found.append(replace(one, group=one.group + _BESIDE_QUEUE) if has_twin else one)
-        return found
+                        statuses.append(await _status_without_groups(table))
+                    for shared in groups:
+                        has_same_queue = (shared.name, shared.group) in queues
+                        statuses.append(
+                            replace(shared, group=shared.group + _LOG_GROUP_SUFFIX) if has_same_queue else shared
+                        )
+        return statuses
 
-    async def _shared_groups(self, table: LogTable) -> list[QueueStatus]:
-        found = []
+    async def _shared_group_statuses(self, table: LogTable) -> list[QueueStatus]:
+        """Return the status of each group of a log. A group that is removed meanwhile is left out."""
+        statuses = []
         for group in await self._logs.groups_of(table):
             with suppress(Removed):
-                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
-                    status = await status_of(log, replica, group)
+                async with inspect_group(log := OpenLog(table), self._logs, group) as replica:
+                    status = await group_status(log, replica, group)
                 if await self._logs.is_sqs_queue(table, group):  # the clients of the SQS API are not counted
                     status = replace(status, consumers=None, unread=None)
-                found.append(status)
-        return found
+                statuses.append(status)
+        return statuses
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`. Delayed messages come last."""
-        group = subscription.group.removesuffix(_BESIDE_QUEUE)
-        if (table := await self._log_of(subscription.name, subscription.group)) is not None:
+        group = subscription.group.removesuffix(_LOG_GROUP_SUFFIX)
+        if (table := await self._log_of_group(subscription.name, subscription.group)) is not None:
             with suppress(Removed):
-                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
-                    found = await waiting_in(log, replica, limit)
-                return [*found, *await self._queues.peek(Subscription(table.name, INTAKE), limit - len(found))]
+                async with inspect_group(log := OpenLog(table), self._logs, group) as replica:
+                    waiting = await waiting_messages(log, replica, limit)
+                return [*waiting, *await self._queues.peek(Subscription(table.name, INTAKE), limit - len(waiting))]
         return await self._queues.peek(subscription, limit)
 
     async def dead_letters(self, name: str) -> DeadLetters:
@@ -129,11 +133,11 @@ class PostgresAdministration(Administration, Retrying, Discarding):
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
-        group = subscription.group.removesuffix(_BESIDE_QUEUE)
-        if (table := await self._log_of(subscription.name, subscription.group)) is not None:
+        group = subscription.group.removesuffix(_LOG_GROUP_SUFFIX)
+        if (table := await self._log_of_group(subscription.name, subscription.group)) is not None:
             with suppress(Removed):
-                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
-                    return await retries_in(log, replica, limit)
+                async with inspect_group(log := OpenLog(table), self._logs, group) as replica:
+                    return await retrying_messages(log, replica, limit)
         return await self._queues.retries(subscription, limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
@@ -152,7 +156,7 @@ class PostgresAdministration(Administration, Retrying, Discarding):
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
         """See `Discarding.remove`."""
-        if (table := await self._log_of(subscription.name, subscription.group)) is None:
+        if (table := await self._log_of_group(subscription.name, subscription.group)) is None:
             portions = self._queues.remove(subscription, removal)
         else:
             portions = self._remove_from_log(table, subscription, removal)
@@ -163,7 +167,7 @@ class PostgresAdministration(Administration, Retrying, Discarding):
         self, table: LogTable, subscription: Subscription, removal: Removal
     ) -> AsyncIterator[Portion]:
         name = subscription.name
-        group = subscription.group.removesuffix(_BESIDE_QUEUE)
+        group = subscription.group.removesuffix(_LOG_GROUP_SUFFIX)
         if group == INTAKE:
             raise Unsupported(
                 f"Postgres cannot {removal.step} in the log {name!r}, which has no group: drop the log with `streamfw "
@@ -174,10 +178,10 @@ class PostgresAdministration(Administration, Retrying, Discarding):
             await OpenLog(table).locate("latest")  # moves the messages that are due from the intake into the log
             async for portion in self._queues.remove(Subscription(name, INTAKE), removal):
                 yield portion
-        of_log = Subscription(name, group, dead_letter=subscription.dead_letter)
+        log_subscription = Subscription(name, group, dead_letter=subscription.dead_letter)
         with suppress(Removed):
-            async with inspecting(log := OpenLog(table), self._logs, group) as replica:
-                async for portion in SharedRemoval(log, replica, of_log, removal).portions(self._publish):
+            async with inspect_group(log := OpenLog(table), self._logs, group) as replica:
+                async for portion in SharedRemoval(log, replica, log_subscription, removal).portions(self._publish):
                     yield portion
 
     async def withdraw(self, name: str, group: str) -> int:
@@ -185,22 +189,22 @@ class PostgresAdministration(Administration, Retrying, Discarding):
 
         A log stays after its last group is removed. Removing the group `INTAKE` drops the log.
         """
-        if (table := await self._log_of(name, group)) is None:
-            # A log with this name also has the queue's messages. Note the log's present end, so that the group does not
-            # get those messages again if it later reads the log.
-            for beside in await self._logs.logs(name):
-                await mark_forgotten(OpenLog(beside), self._logs, group)
+        if (table := await self._log_of_group(name, group)) is None:
+            # A log with this name also has the queue's messages. Record the log's present end, so that the group does
+            # not get those messages again if it later reads the log.
+            for same_name_log in await self._logs.logs(name):
+                await mark_forgotten(OpenLog(same_name_log), self._logs, group)
             return await self._queues.withdraw(name, group)
         if group == INTAKE:
             return await self._drop_log(table)
-        group = group.removesuffix(_BESIDE_QUEUE)
+        group = group.removesuffix(_LOG_GROUP_SUFFIX)
         if await self._logs.is_sqs_queue(table, group):
             raise BrokerRefused(
                 f"Postgres: {name!r} is an SQS queue, which cannot do without its group: discard its messages with "
                 "PurgeQueue, or remove it with DeleteQueue"
             )
         with suppress(Removed):
-            return await forget(OpenLog(table), self._logs, group)
+            return await forget_group(OpenLog(table), self._logs, group)
         return 0
 
     async def _drop_log(self, table: LogTable) -> int:

@@ -7,53 +7,63 @@ from collections.abc import Mapping, Sequence
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import LogStatus, QueueStatus
 from streamfw_postgres.wal.change import LogSource, Wal
-from streamfw_postgres.wal.gaps import Gap, gap_sentence
-from streamfw_postgres.wal.handover import former_slots
+from streamfw_postgres.wal.gaps import Gap, describe_gaps
+from streamfw_postgres.wal.handover import read_former_slots
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.setup import SlotStatus, read_slots
-from streamfw_postgres.wal.standby_lag import absent_standbys
+from streamfw_postgres.wal.standby_lag import describe_absent_standbys
 
 from .copy_progress import with_copy_progress
 from .standby import read_standby
 
 
-async def read_log_groups(
+async def read_wal_group_statuses(
     server: LogServer, subscriptions: Sequence[Subscription], gaps: Sequence[Gap]
 ) -> list[QueueStatus]:
     """Return a status for each subscription to the log. Its worst shard counts. Raises `BrokerError`."""
     standby = await read_standby(server)
     slots = {} if standby.error else {slot.name: slot for slot in await read_slots(server.reader)}
-    found = []
-    for one in subscriptions:
-        if not isinstance(one.source, LogSource):
+    statuses = []
+    for subscription in subscriptions:
+        if not isinstance(subscription.source, LogSource):
             continue
-        names = await _slot_names(server, one.source, one.group)
-        own = [slots[name] for name in names if name in slots]
+        names = await _slot_names(server, subscription.source, subscription.group)
+        own_slots = [slots[name] for name in names if name in slots]
         if server.is_standby:
             obstacle = "" if standby.error else standby.problem
         else:
-            obstacle = await absent_standbys(server.primary, names)
-        log = LogStatus(
-            behind=max(slot.behind or 0 for slot in own) + standby.unreplayed if own else None,
+            obstacle = await describe_absent_standbys(server.primary, names)
+        log_status = LogStatus(
+            behind=max(slot.behind or 0 for slot in own_slots) + standby.unreplayed if own_slots else None,
             unreplayed=standby.unreplayed,
             fault=standby.problem if standby.error else _first_fault(names, slots),
             gap=_first_gap(names, gaps),
             obstacle=obstacle,
         )
-        if own and isinstance(one.source, Wal) and one.source.snapshot:
-            log = await with_copy_progress(server, one.source, one.group, log)
-        found.append(QueueStatus(name=one.name, group=one.group, consumers=sum(slot.active for slot in own), log=log))
-    return found
+        if own_slots and isinstance(subscription.source, Wal) and subscription.source.snapshot:
+            log_status = await with_copy_progress(server, subscription.source, subscription.group, log_status)
+        statuses.append(
+            QueueStatus(
+                name=subscription.name,
+                group=subscription.group,
+                consumers=sum(slot.active for slot in own_slots),
+                log=log_status,
+            )
+        )
+    return statuses
 
 
 async def _slot_names(server: LogServer, source: LogSource, group: str) -> list[str]:
     """Return the slots of a group's shards, and those of former shards that still have to be read."""
     names = [source.slot_of(group, shard) for shard in range(source.shard_count)]
-    former = await former_slots(server, names[0])
-    return names + [old.slot for old in former if not old.passed and old.slot not in names]
+    former = await read_former_slots(server, names[0])
+    return names + [
+        former_slot.slot for former_slot in former if not former_slot.passed and former_slot.slot not in names
+    ]
 
 
 def _first_fault(names: Sequence[str], slots: Mapping[str, SlotStatus]) -> str:
+    """Return a sentence about the first of these slots that is missing or lost, or ""."""
     for name in names:
         if name not in slots:
             command = "streamfw postgres wal --app MODULE:APP"
@@ -64,7 +74,8 @@ def _first_fault(names: Sequence[str], slots: Mapping[str, SlotStatus]) -> str:
 
 
 def _first_gap(names: Sequence[str], gaps: Sequence[Gap]) -> str:
+    """Return a sentence about the gaps of the first of these slots that has any, or ""."""
     for name in names:
-        if of_slot := [gap for gap in gaps if gap.slot == name]:
-            return gap_sentence(of_slot)
+        if slot_gaps := [gap for gap in gaps if gap.slot == name]:
+            return describe_gaps(slot_gaps)
     return ""

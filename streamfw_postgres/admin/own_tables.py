@@ -1,4 +1,8 @@
-"""Status, waiting rows and dead rows of a service's tables."""
+"""The commands for the service's own tables: their status, and their waiting, retried and dead rows.
+
+A `Reader` is one group that reads a table. `TableSql` has the pieces of SQL for a table. A column's *role* is what
+`QueueTable` uses it for, such as ``due`` or ``attempts``, and ``sql[role]`` is that column.
+"""
 
 from __future__ import annotations
 
@@ -12,63 +16,67 @@ import msgspec
 
 from streamfw.broker import DeadLetters, QueueStatus
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.commands import as_letter, refuse_hidden, statuses
+from streamfw.brokerkit.own_tables.commands import as_dead_letter, collect_statuses, refuse_if_not_pending
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
 from streamfw.contracts.administration import LETTERS_PER_PAGE, RetryingMessage
 from streamfw.message import Message
-from streamfw_postgres.own.catalog import read_shape
+from streamfw_postgres.own.catalog import read_table_info
 from streamfw_postgres.own.checks import check_columns
 from streamfw_postgres.own.claims import ClaimSql
-from streamfw_postgres.own.sql import NOW, TableSql, all_of, statement_of
-from streamfw_postgres.publish.notifications import address_of
+from streamfw_postgres.own.sql import NOW, TableSql, all_of, embeddable
+from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.publish.storing import Fetch
-from streamfw_postgres.schema.headers import readable
+from streamfw_postgres.schema.headers import decode_or_empty
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.scripts import literal
 
 log = logging.getLogger("streamfw.postgres")
-_ALL = 2**31 - 1  # as a limit
-_DUE_TIMES = ("created", "due", "leased_until")
+_NO_LIMIT = 2**31 - 1
+_DUE_TIME_ROLES = ("created", "due", "leased_until")
 
 
-async def sql_of(fetch: Fetch, table: QueueTable) -> TableSql:
+async def read_table_sql(fetch: Fetch, table: QueueTable) -> TableSql:
     """Return the parts of statements for a table, without its query. Raises `BrokerRefused` if it does not fit."""
-    shape = await read_shape(fetch, table.table)
+    shape = await read_table_info(fetch, table.table)
     check_columns(table, shape)
     return TableSql(msgspec.structs.replace(table, query=None), shape)
 
 
-async def _sql_on(role: DedicatedConnection, table: QueueTable) -> TableSql:
-    return await sql_of(lambda sql, values: role.value(sql, *values), table)
+async def _table_sql(connection: DedicatedConnection, table: QueueTable) -> TableSql:
+    return await read_table_sql(lambda sql, values: connection.value(sql, *values), table)
 
 
-def _dead(sql: TableSql) -> str:
+def _dead_condition(sql: TableSql) -> str:
     """Return the condition for dead rows. The service's own statement may have taken them out of the filter."""
     table = sql.table
-    where = f"({statement_of(table.where)})" if table.where and not table.on_dead else None
-    return all_of(sql.dead, table.queue and f"{sql['queue']} = {literal(table.name)}", where)
+    where = f"({embeddable(table.where)})" if table.where and not table.on_dead else None
+    return all_of(sql.is_dead, table.queue and f"{sql['queue']} = {literal(table.name)}", where)
 
 
-def _due(sql: TableSql, ordered: bool) -> str:
+def _due_condition(sql: TableSql, ordered: bool) -> str:
     """Return the condition that a row does not wait for its time, nor for that of an earlier row of its key."""
     if sql.table.due is None:
         return "true"
     later = sql.is_later("due")
     if not ordered or sql.table.key is None:
         return f"({later}) is not true"
-    names = [f"streamfw_{place}" for place in range(len({sql.table.order, *sql.table.ids} - {None}))]
-    waiting = f"select {sql['key']}, {sql.order()} from {sql.name} where {sql.pending} and {later}"
+    order_aliases = [f"streamfw_{i}" for i in range(len({sql.table.order, *sql.table.ids} - {None}))]
+    waiting = f"select {sql['key']}, {sql.order_by()} from {sql.name} where {sql.pending} and {later}"
     return (
-        f"({later}) is not true and not exists (select from ({waiting}) streamfw_e (streamfw_key, {', '.join(names)}) "
-        f"where streamfw_key = {sql['key']} and ({', '.join(names)}) < ({sql.order()}))"
+        f"({later}) is not true and not exists (select from ({waiting}) streamfw_e (streamfw_key, "
+        f"{', '.join(order_aliases)}) "
+        f"where streamfw_key = {sql['key']} and ({', '.join(order_aliases)}) < ({sql.order_by()}))"
     )
 
 
-def _age(sql: TableSql, roles: Sequence[str], where: str = "true") -> str:
-    """Return the greatest age of some rows. A row's age counts from the latest of its times in `roles`. Null: no row
-    has a time. A due time of 0 means "at once", and not 1970."""
-    times = [sql.time(one) for one in roles if one in sql.table.roles and not sql.column(one).is_flag]
+def _oldest_age_sql(sql: TableSql, roles: Sequence[str], where: str = "true") -> str:
+    """Return the SQL for the greatest age, in seconds, of the rows that match `where`.
+
+    A row's age counts from the latest of its times in `roles`. The result is null if no row has a time. A due time of 0
+    means "at once", and not 1970.
+    """
+    times = [sql.as_time(role) for role in roles if role in sql.table.roles and not sql.column(role).is_flag]
     if not times:
         return "null::float8"
     since = f"greatest({', '.join(times)})"
@@ -77,179 +85,205 @@ def _age(sql: TableSql, roles: Sequence[str], where: str = "true") -> str:
     return f"case when count(*) filter (where {where}) = 0 or {age} < 0 then 0 else {age} end"
 
 
-async def _status(role: DedicatedConnection, reader: Reader) -> list[QueueStatus]:
-    sql = await _sql_on(role, reader.table)
+async def _read_statuses(connection: DedicatedConnection, reader: Reader) -> list[QueueStatus]:
+    """Return the status of a reader's queue, and that of its dead rows if the table marks them."""
+    sql = await _table_sql(connection, reader.table)
     free = sql.free or "true"
-    ready = f"{free} and {_due(sql, reader.ordered)}"
-    count, waiting, leased, oldest = await role.row(
+    ready = f"{free} and {_due_condition(sql, reader.ordered)}"
+    count, waiting, leased, oldest = await connection.row(
         f"select count(*), count(*) filter (where streamfw_ready), count(*) filter (where not {free}), "
-        f"{_age(sql, _DUE_TIMES, 'streamfw_ready')} from {sql.name}, lateral (select {ready} offset 0) streamfw_s "
+        f"{_oldest_age_sql(sql, _DUE_TIME_ROLES, 'streamfw_ready')} from {sql.name}, lateral (select {ready} offset 0) "
+        "streamfw_s "
         f"(streamfw_ready) where {sql.pending}"
     )
     in_work = leased if reader.table.form == "lease" else None
     numbers = {"waiting": waiting, "delayed": count - waiting - leased, "in_work": in_work, "oldest": oldest}
-    found = [QueueStatus(name=reader.name, group=reader.group, **numbers)]
+    results = [QueueStatus(name=reader.name, group=reader.group, **numbers)]
     if reader.table.marks_dead and reader.dead_letter:
-        age = _age(sql, ("created", "dead"))
-        count, oldest = await role.row(f"select count(*), {age} from {sql.name} where {_dead(sql)}")
-        found.append(QueueStatus(name=reader.dead_letter, group="", waiting=count, delayed=0, in_work=0, oldest=oldest))
-    return found
+        age = _oldest_age_sql(sql, ("created", "dead"))
+        count, oldest = await connection.row(f"select count(*), {age} from {sql.name} where {_dead_condition(sql)}")
+        results.append(
+            QueueStatus(name=reader.dead_letter, group="", waiting=count, delayed=0, in_work=0, oldest=oldest)
+        )
+    return results
 
 
-async def read_tables(role: DedicatedConnection, routes: TableRoutes, readers: Sequence[Reader]) -> list[QueueStatus]:
-    """See `statuses`. Locked rows count as waiting."""
+async def read_tables(
+    connection: DedicatedConnection, routes: TableRoutes, readers: Sequence[Reader]
+) -> list[QueueStatus]:
+    """Return the status of each queue in the service's tables; see `collect_statuses`. Locked rows count as waiting."""
 
-    async def names(table: QueueTable) -> list[str]:
-        sql = await _sql_on(role, table)
-        kept = f"({sql.waiting}) or {sql.dead}" if table.marks_dead else sql.waiting
-        found = await role.fetch(f"select distinct {sql['queue']}::text from {sql.name} where {kept} order by 1")
-        return [row[0] for row in found if row[0]]
+    async def read_queue_names(table: QueueTable) -> list[str]:
+        sql = await _table_sql(connection, table)
+        condition = f"({sql.waiting}) or {sql.is_dead}" if table.marks_dead else sql.waiting
+        rows = await connection.fetch(
+            f"select distinct {sql['queue']}::text from {sql.name} where {condition} order by 1"
+        )
+        return [row[0] for row in rows if row[0]]
 
-    return await statuses(routes, readers, partial(_status, role), names, log)
+    return await collect_statuses(routes, readers, partial(_read_statuses, connection), read_queue_names, log)
 
 
-async def _messages(
-    role: DedicatedConnection, sql: TableSql, name: str, where: str, order: str, limit: int, told: str = ""
+async def _read_messages(
+    connection: DedicatedConnection, sql: TableSql, name: str, where: str, order: str, limit: int, detail_sql: str = ""
 ) -> list[tuple[Message, str]]:
-    """Return rows as messages, each with its error, or with the text that `told` selects."""
+    """Return rows as messages, each with its error, or with the text that `detail_sql` selects."""
     table = sql.table
-    columns = {name: column.base for name, column in sql.shape.columns.items()}
+    columns = {name: column.base for name, column in sql.info.columns.items()}
 
-    def column(role: str, form: str, otherwise: str = "null") -> str:
-        return form.format(sql[role]) if role in table.roles else otherwise
+    def column(column_role: str, template: str, default: str = "null") -> str:
+        """Return `template` with the column that has this role, or `default` if the table has none."""
+        return template.format(sql[column_role]) if column_role in table.roles else default
 
-    raw = table.headers and sql.column("headers").base == "bytea"
+    has_binary_headers = table.headers and sql.column("headers").base == "bytea"
     values = [
-        message_id_of(sql),
+        message_id_sql(sql),
         column("key", "{}::text"),
         column("attempts", "coalesce({}, 0)", "0"),
-        f"date_part('epoch', {sql.time('created')})" if table.created else "null",
-        column("headers", "{}" if raw else "convert_to({}::text, 'UTF8')"),
-        told or column("error", "{}::text"),
+        f"date_part('epoch', {sql.as_time('created')})" if table.created else "null",
+        column("headers", "{}" if has_binary_headers else "convert_to({}::text, 'UTF8')"),
+        detail_sql or column("error", "{}::text"),
     ]
-    rows = f"(select {sql.alias}.* from {sql.name} where {where} order by {order} limit $1) {sql.alias}"
-    select = f"select streamfw_body, {', '.join(values)} from {rows}, {ClaimSql(sql, columns).body()} order by {order}"
+    first_rows = f"(select {sql.alias}.* from {sql.name} where {where} order by {order} limit $1) {sql.alias}"
+    select = (
+        f"select streamfw_body, {', '.join(values)} from {first_rows}, {ClaimSql(sql, columns).body_sql()} "
+        f"order by {order}"
+    )
     return [
         (
             Message(
-                name=name, body=body, message_id=identity, key=key, attempt=attempts,
-                timestamp=at if at and math.isfinite(at) else 0.0, raw_headers=readable(headers),
+                name=name, body=body, message_id=message_id, key=key, attempt=attempts,
+                timestamp=created if created and math.isfinite(created) else 0.0, raw_headers=decode_or_empty(headers),
             ),
             error or "",
         )
-        for body, identity, key, attempts, at, headers, error in await role.fetch(select, limit)
+        for body, message_id, key, attempts, created, headers, error in await connection.fetch(select, limit)
     ]  # fmt: skip
 
 
-def message_id_of(sql: TableSql) -> str:
-    """Return the id that a handler sees."""
-    parts = " || ',' || ".join(f"{column}::text" for column in sql.ids)
-    local = f"{literal(sql.shape.name + ':')} || {parts}"
-    return f"coalesce(nullif({sql['message_id']}::text, ''), {local})" if sql.table.message_id else local
+def message_id_sql(sql: TableSql) -> str:
+    """Return the SQL for the message id that a handler sees: the row's own, or else ``table:primary key``."""
+    primary_key = " || ',' || ".join(f"{column}::text" for column in sql.ids)
+    derived = f"{literal(sql.info.name + ':')} || {primary_key}"
+    return f"coalesce(nullif({sql['message_id']}::text, ''), {derived})" if sql.table.message_id else derived
 
 
-async def read_rows(role: DedicatedConnection, reader: Reader, limit: int) -> list[Message]:
+async def read_rows(connection: DedicatedConnection, reader: Reader, limit: int) -> list[Message]:
     """Return the first rows that are not leased, the delayed ones last. Raises `BrokerError`."""
-    sql = await _sql_on(role, reader.table)
-    due = _due(sql, reader.ordered)
-    order = sql.order() if reader.ordered else sql.order("priority", "due")
-    found = await _messages(role, sql, reader.name, all_of(sql.pending, sql.free, due), order, limit)
-    if reader.table.due and len(found) < limit:
+    sql = await _table_sql(connection, reader.table)
+    due = _due_condition(sql, reader.ordered)
+    order = sql.order_by() if reader.ordered else sql.order_by("priority", "due")
+    messages = await _read_messages(connection, sql, reader.name, all_of(sql.pending, sql.free, due), order, limit)
+    if reader.table.due and len(messages) < limit:
         delayed = all_of(sql.pending, sql.free, f"not ({due})")
-        found += await _messages(role, sql, reader.name, delayed, sql.order("due"), limit - len(found))
-    return [message for message, _ in found]
+        messages += await _read_messages(
+            connection, sql, reader.name, delayed, sql.order_by("due"), limit - len(messages)
+        )
+    return [message for message, _ in messages]
 
 
-def _retried(sql: TableSql) -> str:
-    return all_of(sql.pending, f"{sql['attempts']} > 0 and {sql.is_later('due')} and isfinite({sql.time('due')})")
+def _awaits_retry_condition(sql: TableSql) -> str:
+    return all_of(sql.pending, f"{sql['attempts']} > 0 and {sql.is_later('due')} and isfinite({sql.as_time('due')})")
 
 
 async def read_retried_rows(
-    role: DedicatedConnection, reader: Reader, limit: int, hold_keys: bool
+    connection: DedicatedConnection, reader: Reader, limit: int, hold_keys: bool
 ) -> list[RetryingMessage]:
-    """See `Retrying.retries`. No column has their errors. Raises `BrokerError`."""
+    """Return the rows that wait for a retry; see `Retrying.retries`.
+
+    No column has their errors. Raises `BrokerError`.
+    """
     if reader.table.due is None or reader.table.attempts is None:
         return []
-    sql = await _sql_on(role, reader.table)
-    due = f"extract(epoch from {sql.time('due')})::text"
+    sql = await _table_sql(connection, reader.table)
+    due = f"extract(epoch from {sql.as_time('due')})::text"
     return [
         RetryingMessage(
             **{**msgspec.structs.asdict(message), "attempt": message.attempt + 1},
-            due=float(seconds),
+            due=float(due_epoch),
             holds_key=hold_keys and reader.ordered and message.key is not None,
         )
-        for message, seconds in await _messages(role, sql, reader.name, _retried(sql), sql.order("due"), limit, due)
+        for message, due_epoch in await _read_messages(
+            connection, sql, reader.name, _awaits_retry_condition(sql), sql.order_by("due"), limit, due
+        )
     ]
 
 
-async def end_row_pauses(role: DedicatedConnection, reader: Reader, message_ids: Sequence[str]) -> int:
-    """See `Retrying.retry_now`. Raises `BrokerError`."""
+async def retry_rows_now(connection: DedicatedConnection, reader: Reader, message_ids: Sequence[str]) -> int:
+    """Make the retries of these rows due now, and return their number. Raises `BrokerError`."""
     if reader.table.due is None or reader.table.attempts is None:
         return 0
-    sql = await _sql_on(role, reader.table)
-    chosen = f"{_retried(sql)} and {message_id_of(sql)} = any($1::text[])"
-    now = sql.stored("due")
-    return await role.count(f"update {sql.name} set {quoted(reader.table.due)} = {now} where {chosen}", message_ids)
+    sql = await _table_sql(connection, reader.table)
+    chosen = f"{_awaits_retry_condition(sql)} and {message_id_sql(sql)} = any($1::text[])"
+    now = sql.to_column_time("due")
+    return await connection.count(
+        f"update {sql.name} set {quoted(reader.table.due)} = {now} where {chosen}", message_ids
+    )
 
 
 class DeadRows(DeadLetters):
     """The rows that are marked in the column `dead`. Each call is one transaction."""
 
-    def __init__(self, role: DedicatedConnection, available: Callable[[str], None], reader: Reader) -> None:
-        self._role = role
-        self._available = available
+    def __init__(
+        self, connection: DedicatedConnection, notify_available: Callable[[str], None], reader: Reader
+    ) -> None:
+        self._connection = connection
+        self._notify_available = notify_available
         self._reader = reader
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
-        sql = await _sql_on(self._role, self._reader.table)
-        return await self._read(sql, _dead(sql), limit)
+        sql = await _table_sql(self._connection, self._reader.table)
+        return await self._read_letters(sql, _dead_condition(sql), limit)
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
-        sql = await _sql_on(self._role, self._reader.table)
-        texts = ", ".join(f"{column}::text" for column in sql.ids)
-        ids = await self._role.fetch(f"select {texts} from {sql.name} where {_dead(sql)} order by {sql.order('dead')}")
+        sql = await _table_sql(self._connection, self._reader.table)
+        id_columns = ", ".join(f"{column}::text" for column in sql.ids)
+        ids = await self._connection.fetch(
+            f"select {id_columns} from {sql.name} where {_dead_condition(sql)} order by {sql.order_by('dead')}"
+        )
         for start in range(0, len(ids), LETTERS_PER_PAGE):
             columns = zip(*ids[start : start + LETTERS_PER_PAGE], strict=True)
-            given = sql.given(f"array[{', '.join(map(literal, values))}]" for values in columns)
-            among = f"exists (select from {given} where {sql.is_given()})"
-            yield await self._read(sql, all_of(_dead(sql), among), _ALL)
+            page_ids = sql.input_rows(f"array[{', '.join(map(literal, values))}]" for values in columns)
+            is_in_page = f"exists (select from {page_ids} where {sql.is_input()})"
+            yield await self._read_letters(sql, all_of(_dead_condition(sql), is_in_page), _NO_LIMIT)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
-        sql = await _sql_on(self._role, self._reader.table)
-        among = f"{message_id_of(sql)} in ({', '.join(map(literal, message_ids))})"
-        return await self._read(sql, all_of(_dead(sql), among), _ALL)
+        sql = await _table_sql(self._connection, self._reader.table)
+        has_id = f"{message_id_sql(sql)} in ({', '.join(map(literal, message_ids))})"
+        return await self._read_letters(sql, all_of(_dead_condition(sql), has_id), _NO_LIMIT)
 
-    async def _read(self, sql: TableSql, where: str, limit: int) -> Sequence[Message]:
+    async def _read_letters(self, sql: TableSql, where: str, limit: int) -> Sequence[Message]:
         reader = self._reader
-        found = await _messages(self._role, sql, reader.dead_letter or "", where, sql.order("dead"), limit)
-        return [as_letter(row, error, reader) for row, error in found]
+        rows = await _read_messages(self._connection, sql, reader.dead_letter or "", where, sql.order_by("dead"), limit)
+        return [as_dead_letter(row, error, reader) for row, error in rows]
 
-    async def _chosen(self) -> tuple[TableSql, str]:
-        sql = await _sql_on(self._role, self._reader.table)
-        return sql, f"{_dead(sql)} and ($1::text[] is null or {message_id_of(sql)} = any($1::text[]))"
+    async def _selection(self) -> tuple[TableSql, str]:
+        """Return the table's SQL, and the condition for the dead rows whose message id is in ``$1`` (null: all)."""
+        sql = await _table_sql(self._connection, self._reader.table)
+        return sql, f"{_dead_condition(sql)} and ($1::text[] is null or {message_id_sql(sql)} = any($1::text[]))"
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`. If a row would still not be claimed, all stay dead."""
-        sql, chosen = await self._chosen()
+        sql, condition = await self._selection()
         table = self._reader.table
-        values = ", ".join(f"{column} = {value}" for column, value in sql.fresh().items())
+        values = ", ".join(f"{column} = {value}" for column, value in sql.reset_values().items())
         reset = (
-            f"with streamfw_c as (update {sql.name} set {values} where {chosen} returning {sql.pending} as pending) "
+            f"with streamfw_c as (update {sql.name} set {values} where {condition} returning {sql.pending} as pending) "
             "select count(*), count(*) filter (where pending is not true) from streamfw_c"
         )
 
-        async def work(connection: asyncpg.Connection) -> int:
+        async def reset_rows(connection: asyncpg.Connection) -> int:
             async with connection.transaction():
-                ((done, hidden),) = await connection.fetch(reset, message_ids)
-                refuse_hidden(table, hidden)
-                return int(done)
+                ((requeued, hidden),) = await connection.fetch(reset, message_ids)
+                refuse_if_not_pending(table, hidden)
+                return int(requeued)
 
-        done = await self._role.run(work)
-        self._available(address_of(table, table.name))
-        return done
+        requeued = await self._connection.run(reset_rows)
+        self._notify_available(wake_address(table, table.name))
+        return requeued
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.purge`. The rows are deleted."""
-        sql, chosen = await self._chosen()
-        return await self._role.count(f"delete from {sql.name} where {chosen}", message_ids)
+        sql, condition = await self._selection()
+        return await self._connection.count(f"delete from {sql.name} where {condition}", message_ids)

@@ -1,4 +1,8 @@
-"""Depth of the queues, a look at their messages, and pausing them."""
+"""Counts, reads and pauses the queues of the standard table.
+
+In the statements, ``c`` is the row of a group in the table ``consumer``, and ``m`` is a message. A *hold* is a row of
+``held_key``, which stops a key until its retry is due.
+"""
 
 from __future__ import annotations
 
@@ -8,60 +12,70 @@ from typing import Any, Final
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.message import Message
-from streamfw_postgres.schema.headers import readable
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.row_ages import OUTBOX_SINCE_SQL, SINCE_SQL, age_sql
-from streamfw_postgres.schema.row_states import HOLDS_SQL, LOCKS_SQL, TAKEN_SQL, counts_of
+from streamfw_postgres.schema.headers import decode_or_empty
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.row_ages import DUE_SINCE_SQL, OUTBOX_DUE_SINCE_SQL, age_sql
+from streamfw_postgres.schema.row_states import COUNT_HELD_KEYS_SQL, IS_CLAIMED_SQL, LOCKS_SQL, queue_counts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 # Only a running subscriber clears the time of a row that is due.
-_DUE: Final = f"(m.run_at <= now() or m.run_at is null and not {TAKEN_SQL})"
+_DUE_CONDITION: Final = f"(m.run_at <= now() or m.run_at is null and not {IS_CLAIMED_SQL})"
 COUNTS_SQL: Final = f"""
-count(*) filter (where {_DUE}) as ready,
+count(*) filter (where {_DUE_CONDITION}) as ready,
 count(*) filter (where m.run_at > now()) as later,
-count(*) filter (where m.run_at is null and {TAKEN_SQL}) as in_work,
-{age_sql(f"min({SINCE_SQL}) filter (where {_DUE})")} as oldest, {age_sql(OUTBOX_SINCE_SQL)} as in_outbox,
-{HOLDS_SQL} as holds"""
-"""Columns over the rows ``m`` of the group ``c``, for `counts_of`. Needs `LOCKS_SQL`."""
-_READY: Final = "from {schema}.message m where m.consumer = c.id and m.run_at is null"
-_SHARE: Final = "(select greatest(100, 20000 / count(*)) from {schema}.consumer)"
-# The crashes and the id of the message that has the most. It was claimed before, so it is among the first rows.
-_SUSPECT: Final = f"""(
+count(*) filter (where m.run_at is null and {IS_CLAIMED_SQL}) as in_work,
+{age_sql(f"min({DUE_SINCE_SQL}) filter (where {_DUE_CONDITION})")} as oldest,
+{age_sql(OUTBOX_DUE_SINCE_SQL)} as in_outbox,
+{COUNT_HELD_KEYS_SQL} as holds"""
+"""Columns over the rows ``m`` of the group ``c``, for `queue_counts`. Needs `LOCKS_SQL`."""
+_FROM_READY: Final = "from {schema}.message m where m.consumer = c.id and m.run_at is null"
+# How many rows may be read for each group: its share of 20,000, and at least 100.
+_ROWS_PER_GROUP_SQL: Final = "(select greatest(100, 20000 / count(*)) from {schema}.consumer)"
+# The number of crashes and the id of the message that has caused the most. It was claimed before, so it is among the
+# first rows.
+_SUSPECT_SQL: Final = f"""(
   select array[crashes::text, message_id] from (
-    select m.recovered % {ALONE} + (m.token <> 0 and not {TAKEN_SQL})::int as crashes, m.message_id, m.id
-    from (select m.xmax, m.tableoid, * {_READY} order by m.consumer, m.priority, m.id limit {_SHARE}) m
+    select m.recovered % {ALONE} + (m.token <> 0 and not {IS_CLAIMED_SQL})::int as crashes, m.message_id, m.id
+    from (select m.xmax, m.tableoid, * {_FROM_READY}
+      order by m.consumer, m.priority, m.id limit {_ROWS_PER_GROUP_SQL}) m
     where m.recovered > 0) x
   where crashes > 1 order by crashes desc, id limit 1)"""
-_GROUP: Final = f"""c.queue, c.grp, c.paused_at is not null as paused, {_SUSPECT} as suspect,
+_GROUP_COLUMNS: Final = f"""c.queue, c.grp, c.paused_at is not null as paused, {_SUSPECT_SQL} as suspect,
   case when c.grp <> '' then extract(epoch from now() - c.seen_at)::float8 end as unread"""
 
-WAITING_SQL: Final = f"""
+EXACT_STATUS_SQL: Final = f"""
 with {LOCKS_SQL}
-select {_GROUP}, {COUNTS_SQL}
+select {_GROUP_COLUMNS}, {COUNTS_SQL}
 from {{schema}}.consumer c left join {{schema}}.message m on m.consumer = c.id
 group by c.id order by c.queue, c.grp"""
 
-# The same columns from the two indexes, and from few rows: those up to the first available one, its share of 20,000
-# behind it, and the one with the lowest id, which a low priority may keep far behind. Claims take rows from the front.
-_PASSED: Final = "from {schema}.message m where m.consumer = c.id and m.run_at <= now()"
-_ESTIMATED_SINCE: Final = f"""least(h.oldest, (select {SINCE_SQL} {_PASSED} order by m.run_at limit 1),
-    (select {SINCE_SQL} from {{schema}}.message m where m.id = r.lowest and not {TAKEN_SQL}))"""
-ESTIMATE_SQL: Final = f"""
+# `ESTIMATED_STATUS_SQL` reads the same columns from the two indexes, and from few rows: those up to the first available
+# one, its share of 20,000 behind it, and the one with the lowest id, which a low priority may keep far behind. Claims
+# take rows from the front.
+_FROM_DUE_DELAYED: Final = "from {schema}.message m where m.consumer = c.id and m.run_at <= now()"
+_ESTIMATED_SINCE_SQL: Final = f"""least(h.oldest,
+    (select {DUE_SINCE_SQL} {_FROM_DUE_DELAYED} order by m.run_at limit 1),
+    (select {DUE_SINCE_SQL} from {{schema}}.message m where m.id = r.lowest and not {IS_CLAIMED_SQL}))"""
+# ``r``: the rows that are not delayed. ``f``: the first available one. ``h``: those from ``f`` on. ``w``: the claimed
+# ones.
+ESTIMATED_STATUS_SQL: Final = f"""
 with {LOCKS_SQL}
-select {_GROUP}, r.n - w.n + (select count(*) {_PASSED}) as ready,
+select {_GROUP_COLUMNS}, r.n - w.n + (select count(*) {_FROM_DUE_DELAYED}) as ready,
   (select count(*) from {{schema}}.message m where m.consumer = c.id and m.run_at > now()) as later, w.n as in_work,
-  {age_sql(_ESTIMATED_SINCE)} as oldest, {age_sql(OUTBOX_SINCE_SQL)} as in_outbox,
-  {HOLDS_SQL} as holds
+  {age_sql(_ESTIMATED_SINCE_SQL)} as oldest, {age_sql(OUTBOX_DUE_SINCE_SQL)} as in_outbox,
+  {COUNT_HELD_KEYS_SQL} as holds
 from {{schema}}.consumer c
-cross join lateral (select count(*) as n, min(m.id) as lowest {_READY}) r
+cross join lateral (select count(*) as n, min(m.id) as lowest {_FROM_READY}) r
 left join lateral (
-  select m.priority, m.id {_READY} and not {TAKEN_SQL} order by m.consumer, m.priority, m.id limit 1) f on true
+  select m.priority, m.id {_FROM_READY} and not {IS_CLAIMED_SQL}
+  order by m.consumer, m.priority, m.id limit 1) f on true
 cross join lateral (
   select count(*) filter (where taken) as n, min(since) filter (where not taken) as oldest
-  from (select {TAKEN_SQL} as taken, {SINCE_SQL} as since {_READY} and (m.priority, m.id) >= (f.priority, f.id)
-    order by m.consumer, m.priority, m.id limit {_SHARE}) x) h
+  from (select {IS_CLAIMED_SQL} as taken, {DUE_SINCE_SQL} as since
+    {_FROM_READY} and (m.priority, m.id) >= (f.priority, f.id)
+    order by m.consumer, m.priority, m.id limit {_ROWS_PER_GROUP_SQL}) x) h
 cross join lateral (select case when f.id is null then r.n
-  else h.n + (select count(*) {_READY} and (m.priority, m.id) < (f.priority, f.id)) end as n offset 0) w
+  else h.n + (select count(*) {_FROM_READY} and (m.priority, m.id) < (f.priority, f.id)) end as n offset 0) w
 order by c.queue, c.grp"""
 
 # $1 queue, $2 group, $3 limit. One for each of the two partial indexes, in its order.
@@ -72,7 +86,7 @@ select m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt from {{sc
 where m.consumer = (select c.id from {{schema}}.consumer c where c.queue = $1::text and c.grp = $2::text)
   and m.{state} order by m.consumer, {order} limit $3"""
     for state, order in (
-        (f"run_at is null and not {TAKEN_SQL}", "m.priority, m.id"),
+        (f"run_at is null and not {IS_CLAIMED_SQL}", "m.priority, m.id"),
         ("run_at is not null", "m.run_at"),
     )
 )
@@ -83,45 +97,49 @@ update {schema}.consumer set paused_at = case when $3::bool then coalesce(paused
 where queue = $1::text and grp <> '' and ($2::text is null or grp = $2) returning grp"""
 
 # $1 queue.
-_ORPHANED_SQL: Final = """
+_END_ORPHANED_PAUSES_SQL: Final = """
 with c as (select id from {schema}.consumer where queue = $1::text and grp = ''),
 holds as (delete from {schema}.held_key where consumer = (select id from c))
 update {schema}.consumer set paused_at = null where id = (select id from c) and paused_at is not null"""
 
 
 async def pause_groups(
-    role: DedicatedConnection, schema: str, name: str, group: str | None, paused: bool
+    connection: DedicatedConnection, schema: str, name: str, group: str | None, paused: bool
 ) -> Sequence[str]:
-    """Pause groups of a queue, or let them continue, and return their names. Raises `BrokerError`."""
-    return sorted([row[0] for row in await role.fetch(placed(PAUSE_SQL, schema), name, group, paused)])
+    """Pause groups of a queue, or resume them, and return their names. Raises `BrokerError`."""
+    return sorted([row[0] for row in await connection.fetch(with_schema(PAUSE_SQL, schema), name, group, paused)])
 
 
-async def end_orphaned_pauses(role: DedicatedConnection, schema: str, name: str) -> None:
+async def end_orphaned_pauses(connection: DedicatedConnection, schema: str, name: str) -> None:
     """End the pause and the holds of a removed last group, whose row the next first group gets. Raises
     `BrokerError`."""
-    await role.fetch(placed(_ORPHANED_SQL, schema), name)
+    await connection.fetch(with_schema(_END_ORPHANED_PAUSES_SQL, schema), name)
 
 
-async def read_queues(role: DedicatedConnection, schema: str, estimate: bool = False) -> Sequence[QueueStatus]:
-    """Return the depth of all queues. Raises `BrokerError`."""
-    rows = await role.fetch(placed(ESTIMATE_SQL if estimate else WAITING_SQL, schema))
-    found = []
+async def read_queue_statuses(
+    connection: DedicatedConnection, schema: str, estimate: bool = False
+) -> Sequence[QueueStatus]:
+    """Return the status of all queues. Raises `BrokerError`."""
+    rows = await connection.fetch(with_schema(ESTIMATED_STATUS_SQL if estimate else EXACT_STATUS_SQL, schema))
+    statuses = []
     for row in rows:
-        waiting, delayed, oldest = counts_of(row)
-        crashes, crashed = row["suspect"] or (0, "")
-        found.append(QueueStatus(
+        waiting, delayed, oldest = queue_counts(row)
+        crashes, suspect_id = row["suspect"] or (0, "")
+        statuses.append(QueueStatus(
             name=row["queue"], group=row["grp"], waiting=waiting, delayed=delayed, in_work=row["in_work"],
-            oldest=oldest, unread=row["unread"], paused=row["paused"], crashes=int(crashes), crashed=crashed,
+            oldest=oldest, unread=row["unread"], paused=row["paused"], crashes=int(crashes), crashed=suspect_id,
         ))  # fmt: skip
-    return found
+    return statuses
 
 
-async def read_waiting(role: DedicatedConnection, schema: str, name: str, group: str, limit: int) -> Sequence[Message]:
+async def read_waiting(
+    connection: DedicatedConnection, schema: str, name: str, group: str, limit: int
+) -> Sequence[Message]:
     """Return the first messages of a queue, the delayed ones last. Raises `BrokerError`."""
     rows: list[Any] = []
     for sql in PEEK_SQL:
         if len(rows) < limit:
-            rows += await role.fetch(placed(sql, schema), name, group, limit - len(rows))
+            rows += await connection.fetch(with_schema(sql, schema), name, group, limit - len(rows))
     return [
         Message(
             name=name,
@@ -130,7 +148,7 @@ async def read_waiting(role: DedicatedConnection, schema: str, name: str, group:
             key=key,
             attempt=attempt,
             timestamp=created_at.timestamp(),
-            raw_headers=readable(headers),
+            raw_headers=decode_or_empty(headers),
         )
         for created_at, message_id, key, headers, body, attempt in rows
     ]

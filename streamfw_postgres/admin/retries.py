@@ -1,19 +1,23 @@
-"""The retries that wait in the standard table."""
+"""Lists the retries that wait in the standard table, and makes them due at once.
+
+A retry waits in one of two ways. Usually its row has a ``run_at`` in the future. With an ordered subscriber the row
+keeps its position, and its key is *held* by a row of the table ``held_key``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-from streamfw.brokerkit.header_column import FAILED, last_error, readable
+from streamfw.brokerkit.header_column import LAST_ERROR_MARKER, decode_or_empty, last_error
 from streamfw.contracts.administration import RetryingMessage
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.row_ages import mark_sql
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.row_ages import due_mark_sql
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 # $1 queue, $2 group, $3 the mark of a stored error. No index finds retries, so only the first rows of each state are
 # read. The retry of a held key is the first of its rows that has failed.
-_WAITING: Final = """
+_WAITING_RETRIES_CTE: Final = """
 with c as materialized (select id from {schema}.consumer where queue = $1::text and grp = $2::text),
 held as (
   select distinct on (h.key_hash) m.id, m.message_id, h.until as due, h.key_hash
@@ -30,18 +34,18 @@ later as (
   where attempt > 0 or position($3::bytea in headers) > 0),
 waiting as (select * from held where due > now() union all select * from later)"""
 # $4 limit.
-_READ: Final = f"""{_WAITING}
+_READ_RETRIES_SQL: Final = f"""{_WAITING_RETRIES_CTE}
 select m.body, m.message_id, m.key, m.attempt + 1, date_part('epoch', m.created_at), m.headers,
   date_part('epoch', w.due), w.key_hash is not null
 from (select * from waiting limit $4) w join {{schema}}.message m using (id) order by w.due"""
 # $4 message ids.
-_END: Final = f"""{_WAITING},
+_RETRY_NOW_SQL: Final = f"""{_WAITING_RETRIES_CTE},
 chosen as materialized (select * from waiting where message_id = any($4::text[])),
 keys as (
   update {{schema}}.held_key set until = now()
   where consumer = (select id from c) and key_hash = any(array(select key_hash from chosen)) returning 1),
 marked as (
-  update {{schema}}.message set lease_until = {mark_sql("now()")} where id = any(array(
+  update {{schema}}.message set lease_until = {due_mark_sql("now()")} where id = any(array(
     select id from {{schema}}.message where id = any(array(select id from chosen where key_hash is not null))
       and token = 0 for no key update skip locked))),
 due as (
@@ -51,20 +55,24 @@ select (select count(*) from keys) + (select count(*) from due)"""
 
 
 async def read_retries(
-    role: DedicatedConnection, schema: str, name: str, group: str, limit: int
+    connection: DedicatedConnection, schema: str, name: str, group: str, limit: int
 ) -> list[RetryingMessage]:
-    """See `Retrying.retries`. Raises `BrokerError`."""
-    rows = await role.fetch(placed(_READ, schema), name, group, FAILED, limit)
+    """Return up to `limit` waiting retries of a group, sorted by when they are due. Raises `BrokerError`."""
+    rows = await connection.fetch(with_schema(_READ_RETRIES_SQL, schema), name, group, LAST_ERROR_MARKER, limit)
     return [
         RetryingMessage(
             name=name, body=body, message_id=message_id, key=key, attempt=attempt, timestamp=created,
-            raw_headers=readable(headers), error=last_error(headers), due=due, holds_key=holds_key,
+            raw_headers=decode_or_empty(headers), error=last_error(headers), due=due, holds_key=holds_key,
         )
         for body, message_id, key, attempt, created, headers, due, holds_key in rows
     ]  # fmt: skip
 
 
-async def end_pauses(role: DedicatedConnection, schema: str, name: str, group: str, message_ids: Sequence[str]) -> int:
-    """See `Retrying.retry_now`. Raises `BrokerError`."""
-    count: int = await role.value(placed(_END, schema), name, group, FAILED, message_ids)
+async def retry_messages_now(
+    connection: DedicatedConnection, schema: str, name: str, group: str, message_ids: Sequence[str]
+) -> int:
+    """Make the retries of these messages due now, and return their number. Raises `BrokerError`."""
+    count: int = await connection.value(
+        with_schema(_RETRY_NOW_SQL, schema), name, group, LAST_ERROR_MARKER, message_ids
+    )
     return count

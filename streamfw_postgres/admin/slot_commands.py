@@ -11,35 +11,42 @@ from msgspec.structs import replace
 from streamfw.broker import QueueStatus, Subscription
 from streamfw.contracts.administration import Detail, Details
 from streamfw.errors import BrokerError
-from streamfw_postgres.access import Access
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.wal.change import LogSource
 from streamfw_postgres.wal.gaps import Gap, accept_gaps, read_gaps
 from streamfw_postgres.wal.handover import HANDOVERS, needs_with_surplus
-from streamfw_postgres.wal.publications import mend_writes
+from streamfw_postgres.wal.publications import repair_writes
 from streamfw_postgres.wal.readers import LogReaders
 from streamfw_postgres.wal.resharding import reshard
-from streamfw_postgres.wal.setup import DROP_SLOT_SQL, create, plans_of
-from streamfw_postgres.wal.slot_records import SLOTS, SlotRecords
-from streamfw_postgres.wal.table_copies import COPIES, REPEAT_SQL
+from streamfw_postgres.wal.setup import DROP_SLOT_SQL, create_missing, plan_slots
+from streamfw_postgres.wal.slot_records import SLOT_MIGRATIONS, SlotRecords
+from streamfw_postgres.wal.table_copies import COPY_MIGRATIONS, REPEAT_SQL
 
-from .log_groups import read_log_groups
-from .shard_names import with_its_shards
+from .log_groups import read_wal_group_statuses
+from .shard_names import slot_with_its_shards
 from .slots import ListedSlot, SlotListing, list_slots, slot_detail
 
 
-def _log_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource, str]]:
+def _wal_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource, str]]:
     """Return the source and the group of each subscription that reads the write-ahead log."""
-    return [(one.source, one.group) for one in subscriptions if isinstance(one.source, LogSource)]
+    return [
+        (subscription.source, subscription.group)
+        for subscription in subscriptions
+        if isinstance(subscription.source, LogSource)
+    ]
 
 
 class SlotCommands(Details):
-    """The methods raise `BrokerError`. A *gap* records that the subscribers of a slot may have missed changes."""
+    """The commands that `PostgresConnection` offers for replication slots. The methods raise `BrokerError`.
 
-    def __init__(self, access: Access, readers: LogReaders) -> None:
+    A *gap* records that the subscribers of a slot may have missed changes.
+    """
+
+    def __init__(self, access: DatabaseAccess, readers: LogReaders) -> None:
         self._access = access
         self._readers = readers
-        self._role = access.patient
+        self._connection = access.admin_connection
         self._schema = access.settings.schema
 
     async def slots(self) -> Sequence[ListedSlot]:
@@ -53,28 +60,30 @@ class SlotCommands(Details):
     async def slot_listing(self) -> SlotListing:
         """Return the slots and the gaps. Unlike `slots`, this works while the standby is down."""
         self._access.check_open()
-        return await list_slots(self._readers.server(self._role), await self.gaps())
+        return await list_slots(self._readers.log_server(self._connection), await self.gaps())
 
     async def gaps(self, slot: str | None = None) -> Sequence[Gap]:
-        """Return the gaps that nobody has accepted: those of this database, or those of all shards of one `slot`."""
+        """Return the gaps that were not accepted yet: those of this database, or those of all shards of one `slot`."""
         self._access.check_open()
-        records = SlotRecords(self._role, self._schema)
+        records = SlotRecords(self._connection, self._schema)
         gaps = await read_gaps(records)
         if slot is None:
             return gaps
-        names = await with_its_shards(self._role, slot, [record.slot for record in await records.read()])
+        names = await slot_with_its_shards(self._connection, slot, [record.slot for record in await records.read()])
         return [gap for gap in gaps if gap.slot in names]
 
     async def accept_gaps(self, gaps: Sequence[Gap]) -> None:
         """Accept gaps that `gaps` has returned. Running apps notice that within 10 seconds."""
         self._access.check_open()
-        await accept_gaps(self._role, self._schema, gaps)
+        await accept_gaps(self._connection, self._schema, gaps)
 
     async def log_groups(self, subscriptions: Sequence[Subscription]) -> Sequence[QueueStatus]:
         """Return the status of those subscriptions that read the write-ahead log."""
-        if not _log_sources(subscriptions):
+        if not _wal_sources(subscriptions):
             return ()
-        return await read_log_groups(self._readers.server(self._role), subscriptions, await self.gaps())
+        return await read_wal_group_statuses(
+            self._readers.log_server(self._connection), subscriptions, await self.gaps()
+        )
 
     async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
         """See `Details.details`.
@@ -87,45 +96,45 @@ class SlotCommands(Details):
         """Drop a replication slot that is not in use. Its subscribers miss all changes until they have a new slot.
         With ``log_host=``, the slot is on the standby, unless `on_primary` is set."""
         self._access.check_open()
-        server = self._readers.server(self._role)
+        server = self._readers.log_server(self._connection)
         await (server.primary if on_primary else server.reader).fetch(DROP_SLOT_SQL, name)
 
     async def prepare_log(self, subscriptions: Sequence[Subscription], plan: bool = False) -> Sequence[str]:
         """Create the slots and publications that these subscriptions to `Wal` need, and return the SQL. With `plan`,
         return the SQL without executing it."""
         self._access.check_open()
-        server = self._readers.server(self._role)
-        needs = await needs_with_surplus(server, plans_of(_log_sources(subscriptions)))
+        server = self._readers.log_server(self._connection)
+        needs = await needs_with_surplus(server, plan_slots(_wal_sources(subscriptions)))
         if needs and not plan:
             with suppress(BrokerError):  # without this table, creating a slot logs a warning and continues
-                await self._access.require(SLOTS)
-        statements = [statement for one in needs for statement in one.statements]
+                await self._access.require_tables(SLOT_MIGRATIONS)
+        statements = [statement for need in needs for statement in need.statements]
         if plan:
-            return statements + [one.publication.mend for one in needs if one.publication.mend]
-        for one in needs:
-            await create(server, one)
-        for place, one in enumerate(needs):
-            if one.publication.mend is not None:
-                after = await server.primary.run(partial(mend_writes, one.plan))
-                needs[place] = replace(one, publication=replace(one.publication, broken=after.broken))
-                if after.mend is None:
-                    statements.append(one.publication.mend)
+            return statements + [need.publication.repair_sql for need in needs if need.publication.repair_sql]
+        for need in needs:
+            await create_missing(server, need)
+        for index, need in enumerate(needs):
+            if need.publication.repair_sql is not None:
+                mended = await server.primary.run(partial(repair_writes, need.plan))
+                needs[index] = replace(need, publication=replace(need.publication, broken=mended.broken))
+                if mended.repair_sql is None:
+                    statements.append(need.publication.repair_sql)
         await self._readers.after_preparing(server, needs)
         return statements
 
     async def reshard(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """Give the slots of these subscriptions to `Wal` the number of shards that they ask for, and return the SQL.
         Processes with the old number stop, and no change is lost."""
-        for part in (SLOTS, HANDOVERS):
-            await self._access.require(part)
-        role = self._access.dedicated("changing the number of shards")
+        for series in (SLOT_MIGRATIONS, HANDOVERS):
+            await self._access.require_tables(series)
+        connection = self._access.new_dedicated("changing the number of shards")
         try:
-            return await reshard(self._readers.server(role), _log_sources(subscriptions))
+            return await reshard(self._readers.log_server(connection), _wal_sources(subscriptions))
         finally:
-            await self._access.leave(role)
+            await self._access.close_dedicated(connection)
 
     async def copy_again(self, table: str) -> Sequence[str]:
         """Deliver the existing rows of a table again, to all subscribers with ``Wal(.., snapshot=True)``. Return the
         slots of those subscribers."""
-        await self._access.require(COPIES)
-        return [row[0] for row in await self._role.fetch(placed(REPEAT_SQL, self._schema), None, table)]
+        await self._access.require_tables(COPY_MIGRATIONS)
+        return [row[0] for row in await self._connection.fetch(with_schema(REPEAT_SQL, self._schema), None, table)]

@@ -10,21 +10,25 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from streamfw.contracts.administration import Detail
-from streamfw.observe.findings import sentence
-from streamfw.util.quantities import mebibytes
-from streamfw_postgres.wal.gaps import Gap, gap_sentence
-from streamfw_postgres.wal.old_slots import left_on_primary, left_sentence
+from streamfw.observe.findings import as_sentence
+from streamfw.util.quantities import format_mebibytes
+from streamfw_postgres.wal.gaps import Gap, describe_gaps
+from streamfw_postgres.wal.old_slots import abandoned_on_primary, describe_abandoned_slot
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.setup import SlotStatus, read_slots
 
 from .standby import StandbyState, read_standby
 
-_MUCH: Final = 1024**3  # bytes of the log that one slot may hold back before it is pointed out
+_ABANDONED_SLOT_BYTES: Final = 1024**3  # of the log that a slot without a reader may hold back before it is reported
 
 
 class ListedSlot(SlotStatus, frozen=True, kw_only=True):
-    """A slot with its place. `server`: ``primary`` or ``standby`` if ``log_host=`` names a standby, and otherwise
-    empty. `left`: it was read before that option was added. `gaps`: those that nobody has accepted."""
+    """A slot, with the server that has it and its gaps.
+
+    - `server`: ``primary`` or ``standby`` if ``log_host=`` names a standby, and otherwise empty.
+    - `left`: the slot was read before that option was added, and is left on the primary.
+    - `gaps`: its gaps that were not accepted yet.
+    """
 
     server: str = ""
     left: bool = False
@@ -32,7 +36,7 @@ class ListedSlot(SlotStatus, frozen=True, kw_only=True):
 
 
 class SlotListing(msgspec.Struct, frozen=True):
-    """The slots and gaps. With an error of the `standby`, its slots are not among them."""
+    """All slots and gaps. If `standby` has an error, the standby's slots are missing."""
 
     slots: Sequence[ListedSlot]
     gaps: Sequence[Gap]
@@ -42,64 +46,66 @@ class SlotListing(msgspec.Struct, frozen=True):
 async def list_slots(server: LogServer, gaps: Sequence[Gap]) -> SlotListing:
     """Return the slots of the server whose log is read, and then those of its primary. Raises `BrokerError`."""
     standby = await read_standby(server)
-    found = []
-    left = set[str]()
+    slots = []
+    left_names = set[str]()
     if standby.error is None:
-        place = "standby" if standby.exists else ""
+        reader_server = "standby" if standby.exists else ""
         for slot in await read_slots(server.reader):
             if slot.behind is not None:
                 slot = replace(slot, behind=slot.behind + standby.unreplayed)
             own_gaps = tuple(gap for gap in gaps if gap.slot == slot.name)
-            found.append(ListedSlot(**asdict(slot), server=place, gaps=own_gaps))
+            slots.append(ListedSlot(**asdict(slot), server=reader_server, gaps=own_gaps))
         if standby.exists:
-            left = {slot.name for slot in await left_on_primary(server)}
+            left_names = {slot.name for slot in await abandoned_on_primary(server)}
     if standby.exists:
         for slot in await read_slots(server.primary):
-            found.append(ListedSlot(**asdict(slot), server="primary", left=slot.name in left))
-    return SlotListing(found, gaps, standby)
+            slots.append(ListedSlot(**asdict(slot), server="primary", left=slot.name in left_names))
+    return SlotListing(slots, gaps, standby)
 
 
 def is_abandoned(slot: SlotStatus) -> bool:
-    """Return whether it has no reader and holds back much of the log."""
-    return not slot.active and (slot.retained or 0) > _MUCH
+    """Return whether a slot has no reader and holds back much of the log."""
+    return not slot.active and (slot.retained or 0) > _ABANDONED_SLOT_BYTES
 
 
 def gap_sentences(gaps: Sequence[Gap]) -> dict[str, str]:
-    """Describe the gaps of each slot. `gaps`: sorted by slot."""
-    return {slot: gap_sentence(list(theirs)) for slot, theirs in groupby(gaps, lambda gap: gap.slot)}
+    """Return a sentence about the gaps of each slot, by slot. `gaps` must be sorted by slot."""
+    return {slot: describe_gaps(list(slot_gaps)) for slot, slot_gaps in groupby(gaps, lambda gap: gap.slot)}
 
 
 def slot_problems(slots: Sequence[ListedSlot], gaps: Sequence[Gap]) -> Iterator[tuple[str, str]]:
-    """Yield a heading and a reason for each gap, and for each slot that is lost, nearly lost, or left."""
+    """Yield a heading and a reason for each gap, and for each slot that is lost, nearly lost, or left on
+    the primary.
+    """
     for name, text in gap_sentences(gaps).items():
-        yield f"Slot {name} has a gap", sentence(text)
-    for one in slots:
-        if one.reason:
-            yield f"Slot {one.name} is lost", f"Its waiting changes are missed: {one.reason}."
-        elif one.status == "unreserved":
-            yield f"Slot {one.name} is unreserved", "It exceeds max_slot_wal_keep_size, so it may soon be lost."
-        if one.left:
-            yield f"Slot {one.name} is left on the primary", sentence(left_sentence(one.name))
+        yield f"Slot {name} has a gap", as_sentence(text)
+    for slot in slots:
+        if slot.reason:
+            yield f"Slot {slot.name} is lost", f"Its waiting changes are missed: {slot.reason}."
+        elif slot.status == "unreserved":
+            yield f"Slot {slot.name} is unreserved", "It exceeds max_slot_wal_keep_size, so it may soon be lost."
+        if slot.left:
+            yield f"Slot {slot.name} is left on the primary", as_sentence(describe_abandoned_slot(slot.name))
 
 
 def slot_detail(listing: SlotListing) -> Detail:
-    """Return the table of these slots."""
+    """Return the table of these slots for people, with their problems."""
     slots = listing.slots
     problems = [
-        (f"Slot {one.name} has no reader", f"The server keeps {mebibytes(one.retained)} of its log for it.")
-        for one in slots
-        if is_abandoned(one)
+        (f"Slot {slot.name} has no reader", f"The server keeps {format_mebibytes(slot.retained)} of its log for it.")
+        for slot in slots
+        if is_abandoned(slot)
     ]
     problems += slot_problems(slots, listing.gaps)
     if listing.standby.problem:
-        problems.append(("Changes wait for the standby", sentence(listing.standby.problem)))
+        problems.append(("Changes wait for the standby", as_sentence(listing.standby.problem)))
     columns = ["slot", "plugin", "database", "read", "log", "held back", "behind"]
-    if any(one.server for one in slots):
+    if any(slot.server for slot in slots):
         columns.append("server")
-    rows = [_cells(one)[: len(columns)] for one in slots]
+    rows = [_table_row(slot)[: len(columns)] for slot in slots]
     return Detail(title="Replication slots", columns=columns, rows=rows, problems=problems)
 
 
-def _cells(slot: ListedSlot) -> tuple[str, ...]:
-    sizes = (mebibytes(slot.retained), mebibytes(slot.behind))
+def _table_row(slot: ListedSlot) -> tuple[str, ...]:
+    sizes = (format_mebibytes(slot.retained), format_mebibytes(slot.behind))
     return (slot.name, slot.plugin, slot.database, "yes" if slot.active else "no", slot.status, *sizes, slot.server)

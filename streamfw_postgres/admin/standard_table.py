@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.administration import Finished, MessageHistory, Pausing
-from streamfw_postgres.access import Access
+from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.history.reading import read_history
 from streamfw_postgres.history.tables import HISTORY
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 
 from .commands import table_refusal
 from .explain import Explained, explain
@@ -18,20 +18,23 @@ from .status import Status, read_status
 
 
 class StandardTableCommands(Pausing, MessageHistory):
-    """The methods raise `BrokerError`. `available` wakes the subscribers of a name."""
+    """These commands of `PostgresConnection` raise `BrokerError`.
 
-    def __init__(self, access: Access, routes: TableRoutes, available: Callable[[str], None]) -> None:
+    `notify_available` wakes the subscribers of a queue.
+    """
+
+    def __init__(self, access: DatabaseAccess, routes: TableRoutes, notify_available: Callable[[str], None]) -> None:
         self._access = access
         self._routes = routes
-        self._available = available
-        self._role = access.patient
+        self._notify_available = notify_available
+        self._connection = access.admin_connection
         self._schema = access.settings.schema
 
-    def refuse_table(self, name: str, doing: str, instead: str) -> None:
-        """Raise `BrokerRefused` if the messages of `name` are rows of a service's table. `doing` names the command in
-        the error, and `instead` is the advice."""
+    def refuse_own_table(self, name: str, action: str, advice: str) -> None:
+        """Raise `BrokerRefused` if the messages of `name` are rows of a service's table. `action` names the command in
+        the error, and `advice` is the advice."""
         if (reader := self._routes.reader_of(name)) is not None:
-            raise table_refusal(reader, doing, instead)
+            raise table_refusal(reader, action, advice)
 
     async def pause(self, name: str, group: str | None = None) -> Sequence[str]:
         """Pause a group of a queue, or all groups, in every process. Return the paused groups.
@@ -47,31 +50,31 @@ class StandardTableCommands(Pausing, MessageHistory):
 
     async def _set_paused(self, name: str, group: str | None, paused: bool) -> Sequence[str]:
         self._access.check_open()
-        self.refuse_table(name, "pause or resume it", "use `streamfw pause` and `streamfw resume`")
-        groups = await pause_groups(self._role, self._schema, name, group, paused)
-        self._available(name)
+        self.refuse_own_table(name, "pause or resume it", "use `streamfw pause` and `streamfw resume`")
+        groups = await pause_groups(self._connection, self._schema, name, group, paused)
+        self._notify_available(name)
         return groups
 
     async def history(
         self, name: str, *, message_id: str | None = None, key: str | None = None, limit: int = 100
     ) -> Sequence[Finished]:
         """Return the latest finished messages of a queue with ``history=``."""
-        await self._access.require(HISTORY)
-        return await read_history(self._role, self._schema, name, message_id, key, limit)
+        await self._access.require_tables(HISTORY)
+        return await read_history(self._connection, self._schema, name, message_id, key, limit)
 
     async def explain(self, name: str, group: str) -> Sequence[Explained]:
         """Execute a subscriber's statements for up to 100 messages, undo all changes, and return the query plans."""
         self._access.check_open()
-        return await explain(self._role, self._access.statements, self._schema, name, group)
+        return await explain(self._connection, self._access.statements, self._schema, name, group)
 
     async def has_more_rows_than(self, count: int) -> bool:
         """Return whether the table of messages has more than `count` rows. Reads only that many index entries."""
         self._access.check_open()
-        sql = placed("select exists (select from {schema}.message offset $1)", self._schema)
-        return bool(await self._role.value(sql, count))
+        sql = with_schema("select exists (select from {schema}.message offset $1)", self._schema)
+        return bool(await self._connection.value(sql, count))
 
     async def status(self) -> Status:
         """Return the depth, age and health of every queue. This reads the index entries of all messages, so do not call
         it often."""
         self._access.check_open()
-        return await read_status(self._role, self._schema)
+        return await read_status(self._connection, self._schema)

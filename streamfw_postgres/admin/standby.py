@@ -10,15 +10,20 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.wal.plans import LogServer
 
-_WRITTEN: Final = "select (pg_current_wal_lsn() - '0/0')::bigint"
-_REPLAYED: Final = """
+_PRIMARY_POSITION_SQL: Final = "select (pg_current_wal_lsn() - '0/0')::bigint"
+_REPLAY_STATE_SQL: Final = """
 select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_is_wal_replay_paused(), exists (select from pg_stat_wal_receiver)
 where pg_is_in_recovery()"""
 
 
 class StandbyState(msgspec.Struct, frozen=True):
-    """`exists`: the log is read from another server than the primary. `unreplayed`: bytes of the primary's log that it
-    lacks. `problem`: why it does not catch up, or cannot be asked. `error`: that of asking it."""
+    """How far the standby is behind its primary.
+
+    - `exists`: the log is read from another server than the primary.
+    - `unreplayed`: bytes of the primary's log that the standby lacks.
+    - `problem`: why it does not catch up, or cannot be queried.
+    - `error`: the error of the query, if it has failed.
+    """
 
     exists: bool = False
     unreplayed: int = 0
@@ -30,19 +35,19 @@ async def read_standby(server: LogServer) -> StandbyState:
     """Compare the standby with its primary. Raises `BrokerError` only if the primary fails."""
     if not server.is_standby:
         return StandbyState()
-    ((written,),) = await fetch_facts(server.primary, _WRITTEN)
-    name = f"the standby {server.log_host} of log_host="
+    ((written_lsn,),) = await fetch_facts(server.primary, _PRIMARY_POSITION_SQL)
+    label = f"the standby {server.log_host} of log_host="
     try:
-        found = await fetch_facts(server.reader, _REPLAYED)
+        rows = await fetch_facts(server.reader, _REPLAY_STATE_SQL)
     except BrokerError as error:
-        return StandbyState(True, problem=f"{name} cannot be asked for its slots: {error}", error=error)
-    if not found:  # it was promoted
+        return StandbyState(True, problem=f"{label} cannot be asked for its slots: {error}", error=error)
+    if not rows:  # it was promoted
         return StandbyState()
-    ((replayed, is_paused, is_connected),) = found
-    if written is None or replayed is None or written <= replayed:
+    ((replayed_lsn, is_paused, is_connected),) = rows
+    if written_lsn is None or replayed_lsn is None or written_lsn <= replayed_lsn:
         return StandbyState(True)
     if is_paused:
-        return StandbyState(True, written - replayed, f"{name} has paused its replay")
+        return StandbyState(True, written_lsn - replayed_lsn, f"{label} has paused its replay")
     if is_connected or "pg_stat_wal_receiver" in server.reader.refused:
-        return StandbyState(True, written - replayed)
-    return StandbyState(True, written - replayed, f"{name} has no connection to its primary")
+        return StandbyState(True, written_lsn - replayed_lsn)
+    return StandbyState(True, written_lsn - replayed_lsn, f"{label} has no connection to its primary")

@@ -1,4 +1,4 @@
-"""Status of the queues, from plain SQL."""
+"""The result of ``streamfw postgres status``: the state of each queue and of the table, read with plain SQL."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import asyncpg
 import msgspec
 
 from streamfw_postgres.optional_facts import fetch_facts
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.row_states import LOCKS_SQL, counts_of
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.row_states import LOCKS_SQL, queue_counts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .queues import COUNTS_SQL
@@ -37,7 +37,7 @@ from (select 1) x left join pg_stat_user_tables s on s.relid = '{schema}.message
 
 
 class QueueStatus(msgspec.Struct, frozen=True):
-    """One queue and group.
+    """The status of one group of a queue.
 
     - `group`: empty for messages that wait for the first group.
     - `oldest`: seconds since the longest waiting message became due.
@@ -85,15 +85,17 @@ class Status(msgspec.Struct, frozen=True):
     table: TableStatus
 
 
-async def read_status(role: DedicatedConnection, schema: str) -> Status:
-    """Read the status. Raises `BrokerError`."""
-    queues = await role.fetch(placed(QUEUES_SQL, schema))
-    (table,) = await fetch_facts(role, placed(TABLE_SQL, schema))
-    horizon = await read_horizon(role)
-    return Status(tuple(map(_status_of, queues)), TableStatus(**table, xmin_age=horizon.age, held_by=horizon.holder))
+async def read_status(connection: DedicatedConnection, schema: str) -> Status:
+    """Read the status of all queues and of the table. Raises `BrokerError`."""
+    queues = await connection.fetch(with_schema(QUEUES_SQL, schema))
+    (table,) = await fetch_facts(connection, with_schema(TABLE_SQL, schema))
+    horizon = await read_horizon(connection)
+    return Status(
+        tuple(map(_to_queue_status, queues)), TableStatus(**table, xmin_age=horizon.age, held_by=horizon.holder)
+    )
 
 
-def _status_of(row: asyncpg.Record) -> QueueStatus:
-    ready, delayed, oldest = counts_of(row)
-    others = {name: row[name] for name in ("in_work", "retried", "recovered", "dead", "owned", "paused")}
-    return QueueStatus(row["queue"], row["grp"], ready, delayed, oldest=oldest, **others)
+def _to_queue_status(row: asyncpg.Record) -> QueueStatus:
+    ready, delayed, oldest = queue_counts(row)
+    same_named = {name: row[name] for name in ("in_work", "retried", "recovered", "dead", "owned", "paused")}
+    return QueueStatus(row["queue"], row["grp"], ready, delayed, oldest=oldest, **same_named)

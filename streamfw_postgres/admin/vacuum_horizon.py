@@ -14,12 +14,12 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from streamfw.errors import BrokerError
-from streamfw_postgres.errors import cannot_run
+from streamfw_postgres.errors import refuses_statement
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 # A session without a database is the sender of a standby. Parallel workers share the snapshot of their leader.
-_OF_TRANSACTIONS: Final = """
+_OLDEST_TRANSACTION_SQL: Final = """
 with sessions as (
   select a.backend_xid, a.backend_xmin, a.xact_start, a.datname, a.leader_pid,
     format('pid %s (%s, %s)', a.pid, coalesce(nullif(a.application_name, ''), 'unnamed'),
@@ -40,24 +40,24 @@ from holders where xid in (select xid from holders where database = current_data
 order by age(xid) desc, is_snapshot, since limit 1"""
 
 # The `catalog_xmin` of a logical slot keeps only rows of the system catalogs.
-_OF_SLOTS: Final = """
+_OLDEST_SLOT_SQL: Final = """
 select age(xmin), format('replication slot %s (%s)', slot_name, case when active then 'active' else 'inactive' end)
 from pg_replication_slots where xmin is not null order by age(xmin) desc limit 1"""
 
 
-class Horizon(NamedTuple):
-    """`age`: the number of transactions since the horizon. `holder`: what keeps it there, in words."""
+class VacuumHorizon(NamedTuple):
+    """`age` is the number of transactions since the horizon. `holder` says in words what keeps it there."""
 
     age: int = 0
     holder: str | None = None
 
 
-async def read_horizon(connection: DedicatedConnection) -> Horizon:
+async def read_horizon(connection: DedicatedConnection) -> VacuumHorizon:
     """Return the horizon of this database, as far as the server lets us see it. Raises `BrokerError`."""
-    rows = await fetch_facts(connection, _OF_TRANSACTIONS)
+    rows = await fetch_facts(connection, _OLDEST_TRANSACTION_SQL)
     try:
-        rows += await connection.fetch(_OF_SLOTS)
-    except BrokerError as error:  # no optional fact, because readers of the log cannot do without this view
-        if not cannot_run(error.__cause__):
+        rows += await connection.fetch(_OLDEST_SLOT_SQL)
+    except BrokerError as error:  # not read by `fetch_facts`, because readers of the log cannot do without this view
+        if not refuses_statement(error.__cause__):
             raise
-    return max((Horizon(*row) for row in rows), key=lambda horizon: horizon.age, default=Horizon())
+    return max((VacuumHorizon(*row) for row in rows), key=lambda horizon: horizon.age, default=VacuumHorizon())

@@ -1,15 +1,15 @@
 """The session that holds the advisory locks of one source, and sends the statements that they fence.
 
 Theory of operation
-    A claim locks rows or keys, and then reads the rows again, because their last owner may have ended them after the
-    snapshot of the first statement. It writes nothing, and leaves no transaction open. A lock is released once no open
-    row needs it, which is after the commit of its outcome.
+    A claim locks rows or keys, and then reads the rows again, because their last owner may have settled them after the
+    snapshot of the first statement. It writes nothing, and leaves no transaction open. A lock is released once no
+    in-flight row needs it, which is after the commit of its outcome.
 
     The session is the fence: when it ends, all its rows are lost, and only their acknowledgements still count. The
     server ends it after `idle` seconds without a statement, so a suspended process loses its rows as with a lease.
 
-    The locks of all sessions share ``max_locks_per_transaction * max_connections`` places, by default 6,400. So a
-    source holds at most `MOST`, or two for each message that its workers can have.
+    The locks of all sessions share ``max_locks_per_transaction * max_connections`` entries, by default 6,400. So a
+    source holds at most `MAX_LOCKS`, or two for each message that its workers can have.
 """
 
 from __future__ import annotations
@@ -24,204 +24,241 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Row, RowId, Version
-from streamfw.brokerkit.leases.source import Home, TableSource
-from streamfw.brokerkit.leases.table import BACK, Ending, Failure, Table
+from streamfw.brokerkit.leases.source import SourceOwner, TableSource
+from streamfw.brokerkit.leases.table import BACK, FailureType, RowUpdate, TableStatements
 from streamfw.contracts.supervisor import Supervisor, supervisor_of
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK
-from streamfw_postgres.errors import is_locked
+from streamfw_postgres.errors import is_lock_timeout
 from streamfw_postgres.sessions.dedicated import Connector, Cut, DedicatedConnection
 from streamfw_postgres.sessions.settings import Session
 from streamfw_postgres.sessions.shared import SessionPool
 
-MOST: Final = 256
-_WAIT: Final = "100"  # milliseconds that a settlement waits for a locked row, because claims wait behind it
-_UNLOCK: Final = "select null, count(pg_catalog.pg_advisory_unlock(l)) from pg_catalog.unnest($1::bigint[]) l"
+MAX_LOCKS: Final = 256
+# How long a settlement waits for a locked row. It is short, because claims wait behind it.
+_LOCK_TIMEOUT_MS: Final = "100"
+_UNLOCK_SQL: Final = "select null, count(pg_catalog.pg_advisory_unlock(l)) from pg_catalog.unnest($1::bigint[]) l"
 
 
 class AdvisoryLocks:
-    """The locks of one source. `freed` makes it claim again."""
+    """The advisory locks of one source, and their session.
 
-    freed: Callable[[], None]
+    `on_capacity_freed` is called to make the source claim again.
+    """
 
-    def __init__(self, subscription: Subscription, connect: Connector, like: SessionPool, idle: float) -> None:
-        """`like`: the session has the settings of this pool."""
+    on_capacity_freed: Callable[[], None]
+
+    def __init__(self, subscription: Subscription, connect: Connector, pool: SessionPool, idle_seconds: float) -> None:
+        """The session gets the settings and the timeout of `pool`.
+
+        The server ends it after `idle_seconds` without a statement.
+        """
         name = subscription.name
-        timeout = like.timeout
-        settings = like.own(like.timeout)
+        timeout = pool.timeout
+        settings = pool.settings_for(pool.timeout)
         self._connect = connect
-        self._idle = idle
-        self._most = max(MOST, 2 * subscription.workers * (subscription.batch or 1))
-        self._settings = {**settings, "lock_timeout": _WAIT, "idle_session_timeout": f"{idle * 1000:.0f}"}
-        self.role = DedicatedConnection(f"advisory locks of {name!r}", self._connected, timeout)
-        self._session: Session | None = None
-        self.returned = False
-        """Whether rows were given back, which other processes can claim after the next release."""
-        self._held: Counter[int] = Counter()  # a session can take a lock several times
-        self._turn = asyncio.Lock()
-        self._settled = asyncio.Event()
-        self._tasks = Supervisor()
+        self._idle_seconds = idle_seconds
+        self._max_locks = max(MAX_LOCKS, 2 * subscription.workers * (subscription.batch or 1))
+        self._settings = {
+            **settings,
+            "lock_timeout": _LOCK_TIMEOUT_MS,
+            "idle_session_timeout": f"{idle_seconds * 1000:.0f}",
+        }
+        self.connection = DedicatedConnection(f"advisory locks of {name!r}", self._open_session, timeout)
+        self._session: Session | None = None  # None until it is opened, and after it has ended
+        self.has_released_rows = False
+        """Whether rows were released to the queue. Other processes can claim them after the next unlock."""
+        self._lock_counts: Counter[int] = Counter()  # by lock; a session can take a lock several times
+        self._session_lock = asyncio.Lock()
+        self._unlock_wanted = asyncio.Event()
+        self._tasks = Supervisor()  # replaced by a child of the source's supervisor in `start`
 
-    async def _connected(self, purpose: str, _: Mapping[str, str]) -> Session:
-        self._check()
+    async def _open_session(self, purpose: str, _: Mapping[str, str]) -> Session:
+        """Open a session for `connection`, with our settings instead of those that it passes."""
+        self._check_session()
         self._session = await self._connect(purpose, self._settings)
-        self._session.add_termination_listener(lambda _: self._check())
+        self._session.add_termination_listener(lambda _: self._check_session())
         return self._session
 
-    def _check(self) -> None:
+    def _check_session(self) -> None:
+        """If the session has ended, forget its locks, and report all in-flight rows as lost."""
         if self._session is not None and self._session.is_closed():
             self._session = None
-            self._held.clear()
-            self._lost()
+            self._lock_counts.clear()
+            self._lose_all_rows()
 
-    async def begin(self, home: Home, source: TableSource[Row], needed: Callable[[], Collection[int | None]]) -> None:
-        """Connect. `needed` returns the locks of the open rows. Raises `BrokerError`, also behind a pooler of
-        transactions."""
-        self._needed = needed
-        self.freed = source.wake
-        self._lost: Callable[[], None] = lambda: source.lost(source.out.lose(list(source.out.rows.values())))
-        self._tell: Callable[[], None] = lambda: home.available(source.name)
-        await self.role.connect()
+    async def start(
+        self, owner: SourceOwner, source: TableSource[Row], needed_locks: Callable[[], Collection[int | None]]
+    ) -> None:
+        """Connect, and start to unlock in the background. `needed_locks` returns the locks of the in-flight rows.
+
+        Raises `BrokerError`, also behind a pooler of transactions.
+        """
+        self._needed_locks = needed_locks
+        self.on_capacity_freed = source.wake
+        self._lose_all_rows: Callable[[], None] = lambda: source.drop_lost(
+            source.in_flight.lose(list(source.in_flight.rows.values()))
+        )
+        self._notify_available: Callable[[], None] = lambda: owner.notify_available(source.name)
+        await self.connection.connect()
         self._tasks = supervisor_of(source).child()
-        self._tasks.repeat("releasing advisory locks", self._releasing, retry=0.1)  # an idle session would be ended
+        # An idle session would be ended.
+        self._tasks.repeat("releasing advisory locks", self._wait_and_unlock, retry=0.1)
 
     @property
-    def full(self) -> bool:
-        """Whether the open rows leave no room for another lock."""
-        return len(set(self._needed()) - {None}) >= self._most
+    def is_full(self) -> bool:
+        """Whether the in-flight rows need all the locks that the source may take."""
+        return len(set(self._needed_locks()) - {None}) >= self._max_locks
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        """Have the session alone. If it has ended, its rows are marked as lost before this begins."""
-        async with self._turn:
-            self._check()
+    async def exclusive(self) -> AsyncIterator[None]:
+        """Use the session alone. If it has ended, its rows are marked as lost before the block starts."""
+        async with self._session_lock:
+            self._check_session()
             yield
 
     @asynccontextmanager
-    async def claiming(self) -> AsyncIterator[int]:
-        """Take a turn, and yield how many more locks there is room for. The caller has to register its rows as open
-        before it awaits anything after this. Raises `BrokerError`."""
-        async with self.turn():
-            await self._release()
-            await self.role.connect()
+    async def exclusive_for_claim(self) -> AsyncIterator[int]:
+        """Use the session alone for a claim, and yield how many more locks may be taken. Raises `BrokerError`.
+
+        After the block, the caller must register its rows as in flight before it awaits anything. Otherwise their locks
+        would be released.
+        """
+        async with self.exclusive():
+            await self._unlock_unneeded()
+            await self.connection.connect()
             session = self._session
             try:
-                yield self._most - len(self._held)
+                yield self._max_locks - len(self._lock_counts)
             finally:
-                self._settled.set()  # for the locks of rows that were gone
+                self._unlock_wanted.set()  # for the locks of rows that were gone
             if session is None or session.is_closed():
                 raise Cut("Postgres: the session of the advisory locks has ended during a claim")
 
-    async def lock(self, sql: str, *values: object) -> list[asyncpg.Record]:
+    async def take_locks(self, sql: str, *values: object) -> list[asyncpg.Record]:
         """Send a statement that returns the locks that it has taken, in its first column, or null there."""
         try:
-            records = await self.role.fetch(sql, *values)
+            records = await self.connection.fetch(sql, *values)
         except BaseException as error:
-            if not (isinstance(error, BrokerError) and is_locked(error)):
-                self.role.terminate()  # it may have taken some
+            if not (isinstance(error, BrokerError) and is_lock_timeout(error)):
+                self.connection.terminate()  # it may have taken some
             raise
-        self._held.update([record[0] for record in records if record[0] is not None])
+        self._lock_counts.update([record[0] for record in records if record[0] is not None])
         return records
 
-    def settled(self) -> None:
-        """Release the locks that are not needed any more, soon."""
-        self._settled.set()
+    def request_unlock(self) -> None:
+        """Let the background task release the locks that are not needed any more."""
+        self._unlock_wanted.set()
 
-    async def _release(self, ping: bool = False) -> None:
-        needed = set(self._needed())
-        kept = [lock for lock in self._held if lock in needed]
-        surplus = [lock for lock in self._held if lock not in needed]
-        if self._held.total() > len(self._held):
-            surplus += [lock for lock, times in self._held.items() for _ in range(times - 1)]
-        if surplus or (ping and self._held):
-            full = len(self._held) >= self._most
-            await self.lock(_UNLOCK, surplus)
-            self._held = Counter([lock for lock in kept if lock in self._held])  # none, if the session has ended
-            if full:
-                self.freed()
-        if self.returned:
-            self.returned = False
-            self._tell()
+    async def _unlock_unneeded(self, ping: bool = False) -> None:
+        """Release the locks that no in-flight row needs, and those that were taken more than once.
+
+        With `ping`, a session that has locks sends the statement even if there is nothing to release.
+        """
+        needed = set(self._needed_locks())
+        kept = [lock for lock in self._lock_counts if lock in needed]
+        surplus = [lock for lock in self._lock_counts if lock not in needed]
+        if self._lock_counts.total() > len(self._lock_counts):
+            surplus += [lock for lock, count in self._lock_counts.items() for _ in range(count - 1)]
+        if surplus or (ping and self._lock_counts):
+            was_full = len(self._lock_counts) >= self._max_locks
+            await self.take_locks(_UNLOCK_SQL, surplus)
+            # None, if the session has ended.
+            self._lock_counts = Counter([lock for lock in kept if lock in self._lock_counts])
+            if was_full:
+                self.on_capacity_freed()
+        if self.has_released_rows:
+            self.has_released_rows = False
+            self._notify_available()
 
     async def ping(self) -> None:
-        """Keep the session. Raises `BrokerError`."""
-        async with self.turn():
-            await self.role.fetch("select")
+        """Send a statement, so that the server does not end the session as idle. Raises `BrokerError`."""
+        async with self.exclusive():
+            await self.connection.fetch("select")
 
-    async def _releasing(self) -> None:
-        timer = asyncio.get_running_loop().call_later(self._idle / 3, self._settled.set)
+    async def _wait_and_unlock(self) -> None:
+        """Wait for a settlement, or for a third of the idle timeout, and then release the unneeded locks."""
+        timer = asyncio.get_running_loop().call_later(self._idle_seconds / 3, self._unlock_wanted.set)
         try:
-            await self._settled.wait()
+            await self._unlock_wanted.wait()
         finally:
-            overdue = timer.when() <= asyncio.get_running_loop().time() + 0.01
+            is_ping_due = timer.when() <= asyncio.get_running_loop().time() + 0.01
             timer.cancel()
-        self._settled.clear()
+        self._unlock_wanted.clear()
         with suppress(BrokerError):  # the session has ended, and its locks with it
-            async with self.turn():
-                await self._release(ping=overdue)
+            async with self.exclusive():
+                await self._unlock_unneeded(ping=is_ping_due)
 
     async def close(self) -> None:
-        """Release everything. Never raises."""
+        """Release all locks, and close the session. Never raises."""
         await self._tasks.close()
-        if self._session is not None and self._held:  # the server would release them only after the client has gone on
+        # The server would release them only after the client has gone on.
+        if self._session is not None and self._lock_counts:
             with suppress(BrokerError):
-                await self.role.fetch("select pg_catalog.pg_advisory_unlock_all()", timeout=1.0)
+                await self.connection.fetch("select pg_catalog.pg_advisory_unlock_all()", timeout=1.0)
         self._session = None
-        await self.role.close()
+        await self.connection.close()
 
 
-class LockedTable(Generic[Row]):
-    """A `Table` whose rows are held by advisory locks. `plain` has its statements, on the session of the locks.
-    `acks_lost`: they also end acknowledged rows that were lost, because the table has no `end_late` for that."""
+class AdvisoryLockedTable(Generic[Row]):
+    """A `TableStatements` whose rows are claimed by advisory locks. It leaves out lost rows, and runs writes one at a
+    time.
 
-    def __init__(self, plain: Table[Row], locks: AdvisoryLocks, acks_lost: bool) -> None:
-        self._plain = plain
+    `inner` has the statements, on the session of the locks. With `acks_lost_rows`, those also settle acknowledged rows
+    that were lost, because the table has no `remove_late_successes` for that.
+    """
+
+    def __init__(self, inner: TableStatements[Row], locks: AdvisoryLocks, acks_lost_rows: bool) -> None:
+        self._inner = inner
         self._locks = locks
-        self._acks_lost = acks_lost
-        self.log = plain.log
+        self._acks_lost_rows = acks_lost_rows
+        self.log = inner.log
 
     async def renew(self, rows: Sequence[Row]) -> Collection[RowId]:
+        """Keep the session alive, and return the ids of the rows that are not lost. Locks need no renewal."""
         await self._locks.ping()
-        return await self.ours(rows)
+        return await self.find_owned(rows)
 
-    async def ours(self, rows: Sequence[Row]) -> Collection[RowId]:
+    async def find_owned(self, rows: Sequence[Row]) -> Collection[RowId]:
         return {row.id for row in rows if not row.lost}
 
-    async def finish(self, rows: Sequence[Row]) -> int:
-        async with self._locks.turn():
-            return await self._plain.finish([row for row in rows if self._acks_lost or not row.lost])
+    async def acknowledge(self, rows: Sequence[Row]) -> int:
+        async with self._locks.exclusive():
+            return await self._inner.acknowledge([row for row in rows if self._acks_lost_rows or not row.lost])
 
-    async def write(self, endings: Sequence[Ending[Row]], timeout: float | None = None) -> Collection[RowId]:
-        async with self._locks.turn():
-            endings = [one for one in endings if not one.row.lost or (self._acks_lost and one.outcome is ACK)]
+    async def write(self, updates: Sequence[RowUpdate[Row]], timeout: float | None = None) -> Collection[RowId]:
+        async with self._locks.exclusive():
+            updates = [
+                update for update in updates if not update.row.lost or (self._acks_lost_rows and update.outcome is ACK)
+            ]
             try:
-                return await self._plain.write(endings, timeout) if endings else ()
+                return await self._inner.write(updates, timeout) if updates else ()
             finally:
-                self._locks.returned |= any(one.kind == BACK for one in endings)
-                self._locks.settled()
+                self._locks.has_released_rows |= any(update.action == BACK for update in updates)
+                self._locks.request_unlock()
 
     async def store_attempts(self, rows: Sequence[Row]) -> None:
-        async with self._locks.turn():
+        async with self._locks.exclusive():
             if rows := [row for row in rows if not row.lost]:
-                await self._plain.store_attempts(rows)
+                await self._inner.store_attempts(rows)
 
-    async def mark(self, row: Row, recovered: int) -> None:
-        """A crash leaves no trace in this form, so there are no suspects."""
+    async def store_recovered(self, row: Row, recovered: int) -> None:
+        """Do nothing. A crash leaves no trace in this form, so there are no suspects."""
 
-    async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        return await self._plain.end_late(rows)
+    async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+        return await self._inner.remove_late_successes(rows)
 
-    async def existing(self, rows: Sequence[Row]) -> Collection[RowId]:
-        return await self._plain.existing(rows)
+    async def find_existing(self, rows: Sequence[Row]) -> Collection[RowId]:
+        return await self._inner.find_existing(rows)
 
-    async def unlocked(self, rows: Sequence[Row]) -> Collection[RowId]:
-        return await self._plain.unlocked(rows)
+    async def find_unlocked(self, rows: Sequence[Row]) -> Collection[RowId]:
+        return await self._inner.find_unlocked(rows)
 
-    async def sizes(self, rows: Sequence[Row]) -> Mapping[RowId, int]:
-        return await self._plain.sizes(rows)
+    async def read_body_sizes(self, rows: Sequence[Row]) -> Mapping[RowId, int]:
+        return await self._inner.read_body_sizes(rows)
 
-    async def bodies(self, rows: Sequence[Row]) -> Mapping[RowId, bytes]:
-        return await self._plain.bodies(rows)
+    async def read_bodies(self, rows: Sequence[Row]) -> Mapping[RowId, bytes]:
+        return await self._inner.read_bodies(rows)
 
-    def failure(self, error: BrokerError) -> Failure | None:
-        return self._plain.failure(error)
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        return self._inner.classify_error(error)

@@ -1,9 +1,9 @@
 """Source for the advisory form on the standard table.
 
-With order by key, a claim locks the keys of the first rows, and goes on with keys that it has. It passes over a key
-that has many open rows or waits for a retry, here or in ``held_key``. The table has no index by key, so it reads all
-waiting rows of such keys, and of those that other processes have. A claim that found nothing in this way is not
-repeated for a while.
+With order by key, a claim locks the keys of the first rows, and continues with the keys that it has locked before. It
+skips a key that has many in-flight rows or waits for a retry, here or in ``held_key``. The table has no index by key,
+so it reads all waiting rows of such keys, and of those that other processes have. A claim that found nothing in this
+way is not repeated for a while.
 """
 
 from __future__ import annotations
@@ -16,24 +16,26 @@ import asyncpg
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.leases.table import Table
+from streamfw.brokerkit.leases.table import TableStatements
 from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.host import Host
+from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.consume.settling import MessageTable
 from streamfw_postgres.queue import history_of
 
-from .locks import AdvisoryLocks, LockedTable
+from .locks import AdvisoryLockedTable, AdvisoryLocks
 from .statements import AdvisoryStatements
 
 
 class _AdvisoryClaimer(Claimer):
+    """A `Claimer` that takes advisory locks instead of leases."""
+
     source: AdvisorySource
 
-    async def _rows(self, want: int, claim: Claim, inline: int) -> tuple[list[asyncpg.Record], bool]:
-        claim.token = 0
-        return await self.source.lock(want, inline)
+    async def _send_claim(self, limit: int, claim: Claim, max_inline_bytes: int) -> tuple[list[asyncpg.Record], bool]:
+        claim.token = 0  # an advisory claim writes no token
+        return await self.source.lock_and_read(limit, max_inline_bytes)
 
 
 class AdvisorySource(QueueSource):
@@ -42,111 +44,133 @@ class AdvisorySource(QueueSource):
     _claimer: _AdvisoryClaimer
     _claimer_type = _AdvisoryClaimer
     _orders_by_shards = False
-    _holds_lanes = True
+    _rows_lock_their_key = True
 
     def __init__(
-        self, connection: Host, subscription: Subscription, consumer: int, lease: float, locks: AdvisoryLocks
+        self, connection: SourceHost, subscription: Subscription, consumer_id: int, lease: float, locks: AdvisoryLocks
     ) -> None:
         self._locks = locks
-        self._advisory = AdvisoryStatements(connection.settings.schema, history_of(subscription))
-        super().__init__(connection, subscription, consumer, lease, self._advisory)
+        self._advisory_sql = AdvisoryStatements(connection.settings.schema, history_of(subscription))
+        super().__init__(connection, subscription, consumer_id, lease, self._advisory_sql)
         self._claimer.source = self
-        self._ordered = subscription.ordered_by is not None
-        self._of_row: dict[RowId, tuple[int | None, ...]] = {}
-        self._retried: set[RowId] = set()
-        self._passed: set[str | None] = set()
-        self._scan_at = 0.0
-        self.pump.on_crowded = self._crowded
-        self._note_consumer()
+        self._is_ordered = subscription.ordered_by is not None
+        self._locks_by_row: dict[RowId, tuple[int | None, ...]] = {}  # the row's own lock, and that of its key or None
+        self._retried_ids: set[RowId] = set()  # in-flight rows that were tried again in this process
+        self._skipped_keys: set[str | None] = set()  # the busy keys that the last claim has skipped
+        self._next_scan_at = 0.0  # monotonic time before which a scan that found nothing is not repeated
+        self.pump.on_crowded = self._on_buffer_full
+        self._update_holder()
 
-    def _note_consumer(self) -> None:
-        if self._ordered:
+    def _update_holder(self) -> None:
+        """Give the table the current consumer, for which it writes the holds of keys.
+
+        This form has no member, hence 0.
+        """
+        if self._is_ordered:
             self._messages.holder = self._claimer.consumer, 0
 
     async def _register(self) -> None:
         await super()._register()
-        self._note_consumer()
+        self._update_holder()
 
-    def _new_table(self, lease: float) -> Table[PostgresDelivery]:
-        role = self._locks.role
-        self._messages = MessageTable(role, role, self._upkeep, self._sql, self.subscription, lease)
-        return LockedTable(self._messages, self._locks, acks_lost=False)
+    def _new_table(self, lease: float) -> TableStatements[PostgresDelivery]:
+        role = self._locks.connection
+        self._messages = MessageTable(role, role, self._maintenance, self._sql, self.subscription, lease)
+        return AdvisoryLockedTable(self._messages, self._locks, acks_lost_rows=False)
 
-    async def begin(self) -> None:
-        """See `TableSource.begin`."""
-        await self._locks.begin(
-            self._home, self, lambda: [lock for row_id in self.out.rows for lock in self._of_row.get(row_id, ())]
+    async def start(self) -> None:
+        """See `TableSource.start`."""
+        await self._locks.start(
+            self._owner,
+            self,
+            lambda: [lock for row_id in self.in_flight.rows for lock in self._locks_by_row.get(row_id, ())],
         )
-        await super().begin()
+        await super().start()
 
-    async def lock(self, want: int, inline: int) -> tuple[list[asyncpg.Record], bool]:
-        """Lock and read rows. Also return whether there may be more."""
-        async with self._locks.claiming() as room:
-            if room <= 0:
-                self._crowded()
+    async def lock_and_read(self, limit: int, max_inline_bytes: int) -> tuple[list[asyncpg.Record], bool]:
+        """Lock and read up to `limit` rows. Return them, and whether there may be more."""
+        async with self._locks.exclusive_for_claim() as capacity:
+            if capacity <= 0:
+                self._on_buffer_full()
                 return [], False
-            self._of_row = {row_id: locks for row_id, locks in self._of_row.items() if row_id in self.out.rows}
-            spared = {**dict.fromkeys(self.out.rows), **self._spared()}
-            if self._ordered:
-                ids = await self._lock_keys(min(want, max(1, room // 2)), spared)
+            self._locks_by_row = {
+                row_id: locks for row_id, locks in self._locks_by_row.items() if row_id in self.in_flight.rows
+            }
+            rows_to_skip = {**dict.fromkeys(self.in_flight.rows), **self._rows_to_skip()}
+            if self._is_ordered:
+                # A row may need two locks: its own and its key's.
+                ids = await self._lock_keys(min(limit, max(1, capacity // 2)), rows_to_skip)
             else:
-                ranges = self._range_starts.ranges(time.monotonic())
-                values = self._claimer.consumer, min(want, room), list(spared), *ranges
-                ids = self._noted(await self._locks.lock(self._advisory.lock_rows, *values))
-            read = self._advisory.read_ordered if self._ordered else self._advisory.read
-            more = bool(ids) and (self._ordered or len(ids) == min(want, room))
-            return await self._locks.role.fetch(read, ids, inline) if ids else [], more
+                ranges = self._cursors.ranges(time.monotonic())
+                values = self._claimer.consumer, min(limit, capacity), list(rows_to_skip), *ranges
+                ids = self._record_locks(await self._locks.take_locks(self._advisory_sql.lock_rows, *values))
+            read_sql = self._advisory_sql.read_ordered if self._is_ordered else self._advisory_sql.read
+            may_have_more = bool(ids) and (self._is_ordered or len(ids) == min(limit, capacity))
+            return await self._locks.connection.fetch(read_sql, ids, max_inline_bytes) if ids else [], may_have_more
 
-    async def _lock_keys(self, want: int, spared: Mapping[RowId, str | None]) -> list[int]:
-        began = time.monotonic()
-        self._passed = self._busy_keys()
+    async def _lock_keys(self, limit: int, rows_to_skip: Mapping[RowId, str | None]) -> list[int]:
+        """Lock the keys of the first rows, and those rows. Return the ids of the locked rows.
+
+        If other processes have all these keys, try again with the rows behind them.
+        """
+        started_at = time.monotonic()
+        self._skipped_keys = self._busy_keys()
         if (
-            self._passed
-            and began < self._scan_at
-            and self._passed == {row.key for row in self.out.rows.values()} - {None}
+            self._skipped_keys
+            and started_at < self._next_scan_at
+            and self._skipped_keys == {row.key for row in self.in_flight.rows.values()} - {None}
         ):
-            self.wake(self._scan_at - began)
+            self.wake(self._next_scan_at - started_at)
             return []
-        ids = set(spared)
-        keys = {*spared.values(), *self._passed} - {None}
-        while found := await self._locks.lock(self._advisory.lock_keys, self._claimer.consumer, want, ids, keys):
-            if locked := self._noted(found):
+        skipped_ids = set(rows_to_skip)
+        skipped_keys = {*rows_to_skip.values(), *self._skipped_keys} - {None}
+        while records := await self._locks.take_locks(
+            self._advisory_sql.lock_keys, self._claimer.consumer, limit, skipped_ids, skipped_keys
+        ):
+            if locked := self._record_locks(records):
                 return locked
-            keys |= {key for _, key, _ in found} - {None}
-            ids |= {row_id for _, key, row_id in found if key is None}
-        self._scan_at = began + 20 * (time.monotonic() - began)
+            skipped_keys |= {key for _, key, _ in records} - {None}
+            skipped_ids |= {row_id for _, key, row_id in records if key is None}
+        # So fruitless scans take at most a twentieth of the time.
+        self._next_scan_at = started_at + 20 * (time.monotonic() - started_at)
         return []
 
-    def _noted(self, found: Sequence[asyncpg.Record]) -> list[int]:
-        """Note the locks of each row. Return the locked rows, and of a key only those before its first other one."""
-        of_key = {key: lock for lock, key, row_id in found if row_id is None}
+    def _record_locks(self, records: Sequence[asyncpg.Record]) -> list[int]:
+        """Record the locks of each row, and return the ids of the locked rows.
+
+        `records` has (lock, key, id) for each row, and the same without an id for each key. A key's rows count only up
+        to its first one that could not be locked.
+        """
+        lock_by_key = {key: lock for lock, key, row_id in records if row_id is None}
         ids = []
-        stopped = set()
-        for lock, key, row_id in found:
+        blocked_keys = set()
+        for lock, key, row_id in records:
             if lock is None:
-                stopped.add(key)
-            elif row_id is not None and (key is None or key not in stopped):
-                self._of_row[row_id] = lock, of_key.get(key)
+                blocked_keys.add(key)
+            elif row_id is not None and (key is None or key not in blocked_keys):
+                self._locks_by_row[row_id] = lock, lock_by_key.get(key)
                 ids.append(row_id)
         return ids
 
     def _busy_keys(self) -> set[str | None]:
-        self._retried.intersection_update(self.out.rows)
-        return self.out.busy_keys(self._retried)
+        """Return the keys that have many in-flight rows, or rows that wait behind a retry."""
+        self._retried_ids.intersection_update(self.in_flight.rows)
+        return self.in_flight.busy_keys(self._retried_ids)
 
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`."""
         super().note_attempt(delivery)
-        self._retried.add(cast(PostgresDelivery, delivery).id)
+        self._retried_ids.add(cast(PostgresDelivery, delivery).id)
 
     @property
     def _must_wait(self) -> bool:
-        return super()._must_wait or self._locks.full
+        return super()._must_wait or self._locks.is_full
 
     def _after_settling(self) -> None:
+        """Also release the locks of the settled rows, and claim again if a skipped key is no longer busy."""
         super()._after_settling()
-        self._locks.settled()
-        if self._passed and not self._passed <= self._busy_keys():
+        self._locks.request_unlock()
+        if self._skipped_keys and not self._skipped_keys <= self._busy_keys():
             self.wake()
 
     async def _disconnect(self) -> None:

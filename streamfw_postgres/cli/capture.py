@@ -15,7 +15,7 @@ from streamfw.app.process import run
 from streamfw.brokerkit.option_errors import WrongOptions
 from streamfw.cli.output import CommandError, reporting, say, warn_of_placeholders
 from streamfw.codec.type_hints import without_none
-from streamfw.config.reading import PREFIX, read_options
+from streamfw.config.reading import ENV_PREFIX, read_options
 from streamfw.errors import ConfigError
 from streamfw_postgres.capture import capture as capture_app
 from streamfw_postgres.capture import change_shards, create_missing
@@ -24,7 +24,7 @@ from .wal import show_steps
 
 __all__ = ["capture"]
 
-_BROKERS = ("source", "target")
+_BROKER_OPTIONS = ("source", "target")
 
 
 @reporting
@@ -45,7 +45,7 @@ def capture(
 
     STREAMFW_SOURCE and STREAMFW_TARGET override the URLs in the file, so that it needs no passwords.
     """
-    app = _app(file, capture_app)
+    app = _load_app(file, capture_app)
     app.build()
     if reshard:
         show_steps(asyncio.run(change_shards(app)), False, "executed", "\n")
@@ -56,21 +56,29 @@ def capture(
     raise typer.Exit(run(app, None, http=http))
 
 
-def _app(file: Path, make: Callable[..., App]) -> App:
-    """Return the app of a file, whose options are the parameters of `make`."""
-    hints = get_type_hints(make) | {"tables": list[str]}
-    kinds = {name: without_none(hint) for name, hint in hints.items() if name not in ("return", *_BROKERS)}
+def _load_app(file: Path, create_app: Callable[..., App]) -> App:
+    """Return the app of a file, whose options are the parameters of `create_app`."""
+    hints = get_type_hints(create_app) | {"tables": list[str]}
+    option_types = {
+        name: without_none(hint) for name, hint in hints.items() if name not in ("return", *_BROKER_OPTIONS)
+    }
     # The app reads the other variables, and would report these as unknown.
-    ours = [name for name in os.environ if name.partition("__")[0] in [PREFIX + one.upper() for one in _BROKERS]]
-    options, errors = read_options(file, kinds, _BROKERS, {name: os.environ.pop(name) for name in ours})
+    broker_variables = [
+        name
+        for name in os.environ
+        if name.partition("__")[0] in [ENV_PREFIX + option.upper() for option in _BROKER_OPTIONS]
+    ]
+    options, errors = read_options(
+        file, option_types, _BROKER_OPTIONS, {name: os.environ.pop(name) for name in broker_variables}
+    )
     if not errors and "tables" not in options:
         errors.append(ConfigError("tables", 'is missing: write tables = ["orders"], above the first [section]'))
     if errors:
         raise ExceptionGroup(f"mistakes in {file}", errors)
-    warn_of_placeholders({name: options[name] for name in _BROKERS})
+    warn_of_placeholders({name: options[name] for name in _BROKER_OPTIONS})
     # A bare URL keeps the options that streamfw.toml has for its broker.
-    options |= {name: options[name]["url"] for name in _BROKERS if len(options[name]) == 1}
+    options |= {name: options[name]["url"] for name in _BROKER_OPTIONS if len(options[name]) == 1}
     try:
-        return make(**options)
+        return create_app(**options)
     except WrongOptions as error:
-        raise ExceptionGroup(f"mistakes in {file}", [CommandError(one) for one in error.mistakes]) from None
+        raise ExceptionGroup(f"mistakes in {file}", [CommandError(mistake) for mistake in error.mistakes]) from None

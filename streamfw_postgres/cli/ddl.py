@@ -12,7 +12,7 @@ from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.config.reading import read
 from streamfw.util.printable import one_line, printable
 from streamfw_postgres.broker import PostgresBroker
-from streamfw_postgres.own.ddl import ddl_of, usual_table
+from streamfw_postgres.own.ddl import build_ddl, default_table
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA
 
 from . import POSTGRES
@@ -31,28 +31,29 @@ def ddl(
     wakes its subscribers. Nothing is executed."""
     if form is not None and (form not in get_args(Form) or name is None or app is not None):
         raise CommandError(f"--form is for a new TABLE without --app, and one of {', '.join(get_args(Form))}")
-    configured = read()[0].brokers.get("default", {}).get("url", "")
-    has_broker = broker is not None or app is not None or str(configured).startswith("postgres")
+    configured_url = read()[0].brokers.get("default", {}).get("url", "")
+    has_broker = broker is not None or app is not None or str(configured_url).startswith("postgres")
     targets = [target for target, _ in POSTGRES.places(broker, app)] if has_broker else []
-    scripts = [] if form else [script for target in targets for script in _scripts(target, name)]
+    scripts = [] if form else [script for target in targets for script in _ddl_scripts(target, name)]
     if not scripts and name is not None and app is None:
-        table = usual_table(name, cast(Form, form or "lease"))
+        table = default_table(name, cast(Form, form or "lease"))
         for mistake in table.mistakes():
             raise CommandError(mistake)
-        declared = one_line(repr(table).replace(f"name={name!r}, ", "", 1))
+        declaration = one_line(repr(table).replace(f"name={name!r}, ", "", 1))
         schema = targets[0].schema if targets else DEFAULT_SCHEMA
-        scripts = [f"-- {declared}\n{ddl_of([Reader(name, table)], {}, schema)}"]
+        scripts = [f"-- {declaration}\n{build_ddl([Reader(name, table)], {}, schema)}"]
     if not scripts:
-        which = "" if name is None else f" {name!r}"
+        suffix = "" if name is None else f" {name!r}"
         raise CommandError(
-            f"there is no QueueTable{which}: give an --app that has one, or only the name of a new TABLE"
+            f"there is no QueueTable{suffix}: give an --app that has one, or only the name of a new TABLE"
         )
     print(printable("\n\n".join(scripts)))
 
 
-def _scripts(target: PostgresBroker, name: str | None) -> list[str]:
+def _ddl_scripts(target: PostgresBroker, name: str | None) -> list[str]:
+    """Return a script for each own table of the broker, or only for the table or queue `name`."""
     tables: dict[str, list[Reader]] = {}
     for reader in target.routes.readers():
         if name in (None, reader.name, reader.table.table):
             tables.setdefault(reader.table.table, []).append(reader)
-    return [ddl_of(readers, target.row_fields(readers), target.schema) for readers in tables.values()]
+    return [build_ddl(readers, target.row_fields(readers), target.schema) for readers in tables.values()]

@@ -41,7 +41,7 @@ def inbox(
     json: AsJson = False,
 ) -> None:
     """Show how many handled message ids (marks) the inbox has for each subscriber. It removes old ones by itself."""
-    target = _home_of_marks(broker, app)
+    target = _broker_of_inbox(broker, app)
     if prune is not None:
         removed = POSTGRES.on(target, lambda connection: connection.prune_inbox(timedelta(days=prune).total_seconds()))
         if json:
@@ -49,22 +49,26 @@ def inbox(
         else:
             say(f"Marks removed: {number(removed)}.")
         return
-    found = POSTGRES.on(target, lambda connection: connection.inbox())
-    if not needs_table(found, json, "The inbox is empty."):
+    statuses = POSTGRES.on(target, lambda connection: connection.inbox())
+    if not needs_table(statuses, json, "The inbox is empty."):
         return
-    shown = table(
+    output = table(
         "name", "group", "handled", "in work", "oldest", title="Inbox", right=("handled", "in work", "oldest")
     )
-    for one in found:
-        shown.add_row(*map(cell, (one.name, one.group, number(one.handled), number(one.in_work), age(one.oldest))))
-    console().print(shown)
+    for status in statuses:
+        output.add_row(
+            *map(cell, (status.name, status.group, number(status.handled), number(status.in_work), age(status.oldest)))
+        )
+    console().print(output)
 
 
-def _home_of_marks(url: str | None, app: str | None) -> PostgresBroker:
+def _broker_of_inbox(url: str | None, app: str | None) -> PostgresBroker:
     """Return the database of the app's inbox, which may be another one than that of its queues."""
     if url is None and len(POSTGRES.places(url, app)) > 1:
         built = built_of(url, app)
-        stores = [one.store for one in built.components if isinstance(one, Inbox)] or [built.store or "default"]
+        stores = [component.store for component in built.components if isinstance(component, Inbox)] or [
+            built.store or "default"
+        ]
         for broker in (built.brokers.get(name) for name in stores):
             if isinstance(broker, PostgresBroker):
                 return broker

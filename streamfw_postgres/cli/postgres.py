@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from streamfw.cli.advice import proposed
+from streamfw.cli.advice import suggest_command
 from streamfw.cli.brokers import Place, built_of, require_queue, subscriptions_of
 from streamfw.cli.output import (
     AppOption,
@@ -28,7 +28,7 @@ from streamfw.cli.output import (
     warn,
 )
 from streamfw.cli.pause import set_paused
-from streamfw.cli.peek import group_at
+from streamfw.cli.peek import resolve_subscription
 from streamfw.cli.typer_help import Program
 from streamfw.errors import BrokerRefused
 from streamfw.util.printable import one_line
@@ -43,7 +43,7 @@ from streamfw_postgres.wal.change import LogSource
 from . import POSTGRES
 from .ddl import ddl
 from .inbox import inbox
-from .wal import Plan, copy, reshard, show_steps, slots, wal
+from .wal import PlanOption, copy, reshard, show_steps, slots, wal
 
 __all__ = ["commands"]
 
@@ -59,7 +59,7 @@ for _command in (wal, reshard, slots, copy, inbox, ddl):
 def migrate(
     broker: BrokerUrl = None,
     app: AppOption = None,
-    plan: Plan = False,
+    plan: PlanOption = False,
 ) -> None:
     """Update the database schema. Services may keep running, and several processes may do this at the same time."""
     places = POSTGRES.places(broker, app)
@@ -89,12 +89,12 @@ async def _warn_of_sequences(broker: PostgresBroker) -> None:
 def status(broker: BrokerUrl = None, app: AppOption = None, json: AsJson = False) -> None:
     """Show the waiting messages and age of every queue, and the state of the table."""
     target = POSTGRES.broker(broker, app)
-    found = POSTGRES.on(target, PostgresConnection.status)
+    report = POSTGRES.on(target, PostgresConnection.status)
     if json:
-        say_json(found)
+        say_json(report)
         return
-    _show_queues([msgspec.structs.asdict(queue) for queue in found.queues])
-    _show_table(msgspec.structs.asdict(found.table))
+    _show_queues([msgspec.structs.asdict(queue) for queue in report.queues])
+    _show_table_status(msgspec.structs.asdict(report.table))
 
 
 @commands.command("history")
@@ -110,20 +110,29 @@ def history(
 ) -> None:
     """Show the finished messages of a queue with a history: Queue(.., history=timedelta(days=7))."""
     target = POSTGRES.broker(broker, app, name)
-    found = POSTGRES.on(
+    messages = POSTGRES.on(
         target, lambda connection: connection.history(name, message_id=message_id, key=key, limit=limit)
     )
-    if not needs_table(found, json, "No finished message is remembered."):
+    if not needs_table(messages, json, "No finished message is remembered."):
         return
-    shown = table(
+    output = table(
         "finished", "group", "message id", "key", "outcome", "attempt", "took", "worker", title=f"History of {name}"
     )
-    for one in found:
-        took = age((one.finished_at - one.published_at).total_seconds())
-        finished = one.finished_at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
-        cells = (finished, one.group, one.message_id, one.key or "", one.outcome, str(one.attempt), took, one.worker)
-        shown.add_row(*map(cell, cells))
-    console().print(shown)
+    for message in messages:
+        took = age((message.finished_at - message.published_at).total_seconds())
+        finished = message.finished_at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        cells = (
+            finished,
+            message.group,
+            message.message_id,
+            message.key or "",
+            message.outcome,
+            str(message.attempt),
+            took,
+            message.worker,
+        )
+        output.add_row(*map(cell, cells))
+    console().print(output)
 
 
 QueueName = Annotated[str, typer.Argument(metavar="NAME", help="The name of the queue.")]
@@ -134,25 +143,25 @@ OneGroup = Annotated[str | None, typer.Option("--group", metavar="GROUP", help="
 @reporting
 def pause(name: QueueName, broker: BrokerUrl = None, app: AppOption = None, group: OneGroup = None) -> None:
     """Pause a queue or a log, by default for all its groups. `streamfw pause` does that on every broker."""
-    _pause(name, broker, app, group, paused=True)
+    _pause_or_resume(name, broker, app, group, paused=True)
 
 
 @commands.command("resume")
 @reporting
 def resume(name: QueueName, broker: BrokerUrl = None, app: AppOption = None, group: OneGroup = None) -> None:
     """Resume a paused queue or log. `streamfw resume` does that on every broker."""
-    _pause(name, broker, app, group, paused=False)
+    _pause_or_resume(name, broker, app, group, paused=False)
 
 
-def _pause(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
+def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
     if app is not None and _needs_stored_pause(name, url, app):
         set_paused(name, url, app, group, paused=paused)
         return
     target = POSTGRES.broker(url, app, name)
 
-    async def change(connection: PostgresConnection) -> Sequence[str]:
+    async def apply(connection: PostgresConnection) -> Sequence[str]:
         if group is not None and target.routes.reader_of(name) is None:
-            await group_at(connection, Place(target), name, group)
+            await resolve_subscription(connection, Place(target), name, group)
         groups = await (connection.pause if paused else connection.resume)(name, group)
         if not paused:
             groups = sorted({*groups, *await _remove_stored_pauses(connection, name, group)})
@@ -163,21 +172,25 @@ def _pause(name: str, url: str | None, app: str | None, group: str | None, *, pa
             raise CommandError(f"no group reads {name!r} yet")
         return groups
 
-    groups = ", ".join(map(one_line, POSTGRES.on(target, change)))
+    groups = ", ".join(map(one_line, POSTGRES.on(target, apply)))
     say(f"{'Paused' if paused else 'Resumed'}: {one_line(name)} for {groups}.")
 
 
 async def _remove_stored_pauses(connection: PostgresConnection, name: str, group: str | None) -> list[str]:
-    """End what `streamfw pause` has stored for single groups of a log, and return these groups."""
+    """Remove the pauses that `streamfw pause` has stored for single groups of a log, and return these groups."""
     try:
         stored = await connection.pauses()
     except BrokerRefused as error:
         warn(f"a pause of `streamfw pause` may stay: {error}")
         return []
-    found = [one for one in stored if one.name == name and group in (None, one.group) and not one.broker]
-    for one in found:
-        await connection.remove_pause(one)
-    return [one.group for one in found]
+    matching = [
+        stored_pause
+        for stored_pause in stored
+        if stored_pause.name == name and group in (None, stored_pause.group) and not stored_pause.broker
+    ]
+    for stored_pause in matching:
+        await connection.remove_pause(stored_pause)
+    return [stored_pause.group for stored_pause in matching]
 
 
 def _needs_stored_pause(name: str, url: str | None, app: str) -> bool:
@@ -185,8 +198,10 @@ def _needs_stored_pause(name: str, url: str | None, app: str) -> bool:
     a move, or from the write-ahead log."""
     built = built_of(url, app)
     for broker_name, broker in built.brokers.items():
-        for one in subscriptions_of(built, broker_name):
-            if one.name == name and (not isinstance(broker, PostgresBroker) or isinstance(one.source, LogSource)):
+        for subscription in subscriptions_of(built, broker_name):
+            if subscription.name == name and (
+                not isinstance(broker, PostgresBroker) or isinstance(subscription.source, LogSource)
+            ):
                 return True
     return False
 
@@ -208,25 +223,31 @@ def explain(
     """
     target = POSTGRES.broker(broker, app, name)
 
-    async def ask(connection: PostgresConnection) -> Sequence[Explained]:
+    async def run_explain(connection: PostgresConnection) -> Sequence[Explained]:
         connection.refuse_table(name, "explain its statements", "use auto_explain")
-        return await connection.explain(name, (await group_at(connection, Place(target), name, group)).group)
+        return await connection.explain(
+            name, (await resolve_subscription(connection, Place(target), name, group)).group
+        )
 
-    found = POSTGRES.on(target, ask)
+    results = POSTGRES.on(target, run_explain)
     if json:
-        say_json(found)
+        say_json(results)
         return
-    numbers = ("time", "messages", "pages read")
-    shown = table("statement", *numbers, "indexes", title=f"Statements of {one_line(name)}", right=numbers)
-    for one in found:
-        time = f"{one.seconds * 1000:.1f} ms"
-        shown.add_row(*map(cell, (one.statement, time, number(one.rows), number(one.pages), ", ".join(one.indexes))))
-    console().print(shown)
-    see = f"see `{proposed('postgres', 'status')}`."
-    if any("message" in one.scanned for one in found):
-        say(f"The whole table of messages was read: analyze it, and {see}", "yellow")
-    elif max(one.pages for one in found) > _MANY_PAGES:
-        say(f"Many pages were read. They may have dead rows, which an open transaction keeps: {see}", "yellow")
+    numeric_columns = ("time", "messages", "pages read")
+    output = table(
+        "statement", *numeric_columns, "indexes", title=f"Statements of {one_line(name)}", right=numeric_columns
+    )
+    for result in results:
+        time = f"{result.seconds * 1000:.1f} ms"
+        output.add_row(
+            *map(cell, (result.statement, time, number(result.rows), number(result.pages), ", ".join(result.indexes)))
+        )
+    console().print(output)
+    advice = f"see `{suggest_command('postgres', 'status')}`."
+    if any("message" in result.scanned for result in results):
+        say(f"The whole table of messages was read: analyze it, and {advice}", "yellow")
+    elif max(result.pages for result in results) > _MANY_PAGES:
+        say(f"Many pages were read. They may have dead rows, which an open transaction keeps: {advice}", "yellow")
 
 
 def _show_queues(queues: list[dict[str, object]]) -> None:
@@ -234,31 +255,31 @@ def _show_queues(queues: list[dict[str, object]]) -> None:
         say("There are no queues yet.")
         return
     columns = list(queues[0])
-    shown = table(*(column.replace("_", " ") for column in columns), title="Queues")
-    for column, first in zip(shown.columns, queues[0].values(), strict=True):
-        column.justify = "left" if isinstance(first, str | bool) else "right"
+    output = table(*(column.replace("_", " ") for column in columns), title="Queues")
+    for column, first_value in zip(output.columns, queues[0].values(), strict=True):
+        column.justify = "left" if isinstance(first_value, str | bool) else "right"
     for queue in queues:
-        shown.add_row(*(cell(_cell(column, value)) for column, value in queue.items()))
-    console().print(shown)
+        output.add_row(*(cell(_format_field(column, value)) for column, value in queue.items()))
+    console().print(output)
 
 
-def _show_table(facts: dict[str, object]) -> None:
-    shown = table("", "", title="Table")
-    shown.show_header = False
-    for name, value in facts.items():
-        shown.add_row(name.replace("_", " "), cell(_cell(name, value)))
-    console().print(shown)
+def _show_table_status(fields: dict[str, object]) -> None:
+    output = table("", "", title="Table")
+    output.show_header = False
+    for name, value in fields.items():
+        output.add_row(name.replace("_", " "), cell(_format_field(name, value)))
+    console().print(output)
 
 
-_AGES = {"oldest", "vacuumed", "oldest_transaction"}  # in seconds
+_AGE_FIELDS = {"oldest", "vacuumed", "oldest_transaction"}  # in seconds
 
 
-def _cell(name: str, value: object) -> str:
+def _format_field(name: str, value: object) -> str:
     if value is None:
         return "nobody" if name == "held_by" else "never"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if name in _AGES and isinstance(value, int | float):
+    if name in _AGE_FIELDS and isinstance(value, int | float):
         return f"{age(value)} ago" if name == "vacuumed" else age(value)
     if isinstance(value, int):
         return f"{value:,}"

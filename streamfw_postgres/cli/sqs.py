@@ -19,8 +19,8 @@ from streamfw.observe.logs import configure_logging
 
 from . import POSTGRES
 
-EMBEDDED: Final = "postgres+embedded://sqs-data"
-_USUAL: Final = Options()
+DEFAULT_URL: Final = "postgres+embedded://sqs-data"
+_DEFAULTS: Final = Options()
 
 commands = Program(help="Serve the API of Amazon SQS from Postgres.", no_args_is_help=True)
 
@@ -38,11 +38,11 @@ def serve(
     host: Annotated[str, typer.Option(help="Any address but loopback needs STREAMFW_SQS_CREDENTIALS.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="0 takes a free one.")] = 9324,
     public_url: Annotated[str | None, typer.Option(help="The start of queue URLs (default: from the request).")] = None,
-    region: Annotated[str, typer.Option(help="The region in ARNs.")] = _USUAL.region,
-    account: Annotated[str, typer.Option(help="The account in ARNs and queue URLs.")] = _USUAL.account,
+    region: Annotated[str, typer.Option(help="The region in ARNs.")] = _DEFAULTS.region,
+    account: Annotated[str, typer.Option(help="The account in ARNs and queue URLs.")] = _DEFAULTS.account,
     cooldown: Annotated[
         int, typer.Option(min=0, max=3600, help="Seconds between purges, and until a deleted queue's name is free.")
-    ] = int(_USUAL.cooldown),
+    ] = int(_DEFAULTS.cooldown),
 ) -> None:
     """Answer SQS clients. Without a configured broker, use an embedded Postgres in ./sqs-data."""
     for package in ("starlette", "uvicorn", "httptools"):
@@ -52,8 +52,8 @@ def serve(
 
     for option, value, pattern, example in (
         ("--public-url", public_url, r"https?://[^\s/?#@]+(/[^\s?#]*)?", "https://sqs.example.com"),
-        ("--region", region, r"[a-z0-9-]{1,64}", _USUAL.region),
-        ("--account", account, r"[0-9]{12}", _USUAL.account),
+        ("--region", region, r"[a-z0-9-]{1,64}", _DEFAULTS.region),
+        ("--account", account, r"[0-9]{12}", _DEFAULTS.account),
     ):
         if value is not None and not re.fullmatch(pattern, value):
             raise CommandError(f"{option} needs a value such as {example}")
@@ -62,9 +62,9 @@ def serve(
         raise errors[0]
     warn_of_placeholders(settings.sqs_credentials, "sqs_credentials")
     keys = parse_keys(settings.sqs_credentials)
-    store = POSTGRES.broker(EMBEDDED if broker is None and app is None and not settings.brokers else broker, app)
+    store = POSTGRES.broker(DEFAULT_URL if broker is None and app is None and not settings.brokers else broker, app)
     configure_logging(settings.log == "json", settings.log_level.upper())
     options = Options(public_url and public_url.rstrip("/"), region, account, cooldown)
-    loop = import_module("uvloop").new_event_loop if settings.uvloop and find_spec("uvloop") else None
-    with server.listen(host, port, bool(keys)) as listening, asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(server.serve(store, listening, keys, options))
+    loop_factory = import_module("uvloop").new_event_loop if settings.uvloop and find_spec("uvloop") else None
+    with server.listen(host, port, bool(keys)) as server_socket, asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(server.serve(store, server_socket, keys, options))

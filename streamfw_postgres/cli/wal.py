@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from streamfw.cli.advice import proposed
+from streamfw.cli.advice import suggest_command
 from streamfw.cli.brokers import places_to_change
 from streamfw.cli.output import (
     AppOption,
@@ -25,9 +25,9 @@ from streamfw.cli.output import (
     say_json,
     table,
 )
-from streamfw.observe.findings import sentence
+from streamfw.observe.findings import as_sentence
 from streamfw.util.printable import printable
-from streamfw.util.quantities import mebibytes
+from streamfw.util.quantities import format_mebibytes
 from streamfw_postgres.admin.slots import SlotListing, is_abandoned, slot_detail, slot_problems
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
@@ -35,9 +35,9 @@ from streamfw_postgres.wal.change import LogSource
 
 from . import POSTGRES
 
-__all__ = ["Plan", "copy", "reshard", "show_steps", "slots", "wal"]
+__all__ = ["PlanOption", "copy", "reshard", "show_steps", "slots", "wal"]
 
-Plan = Annotated[bool, typer.Option("--plan", help="Print the SQL that would run, and change nothing.")]
+PlanOption = Annotated[bool, typer.Option("--plan", help="Print the SQL that would run, and change nothing.")]
 
 
 def show_steps(steps: Sequence[str], plan: bool, verb: str, separator: str) -> None:
@@ -54,12 +54,12 @@ def show_steps(steps: Sequence[str], plan: bool, verb: str, separator: str) -> N
 def wal(
     broker: BrokerUrl = None,
     app: AppOption = None,
-    plan: Plan = False,
+    plan: PlanOption = False,
 ) -> None:
     """Create the replication slots and publications for the Wal() subscribers of an app."""
     if app is None:
         raise CommandError("--app MODULE:APP is needed, because its subscribers say which tables they read")
-    steps = _on_each_log(broker, app, partial(PostgresConnection.prepare_log, plan=plan))
+    steps = _run_on_each_wal_broker(broker, app, partial(PostgresConnection.prepare_log, plan=plan))
     show_steps([f"{step};" for step in steps] if plan else steps, plan, "executed", "\n")
 
 
@@ -68,14 +68,14 @@ def reshard(broker: BrokerUrl = None, app: AppOption = None) -> None:
     """Change the number of shards to the shards= of an app's Wal() subscribers. Processes with the old number stop."""
     if app is None:
         raise CommandError("--app MODULE:APP is needed, because its subscribers have the new number")
-    show_steps(_on_each_log(broker, app, PostgresConnection.reshard), False, "executed", "\n")
+    show_steps(_run_on_each_wal_broker(broker, app, PostgresConnection.reshard), False, "executed", "\n")
 
 
-def _on_each_log(broker: str | None, app: str, change: Callable[..., Awaitable[Sequence[str]]]) -> list[str]:
+def _run_on_each_wal_broker(broker: str | None, app: str, change: Callable[..., Awaitable[Sequence[str]]]) -> list[str]:
     """Call `change` with the subscriptions of each broker whose log the app reads. Return all steps."""
     steps: list[str] = []
     for place in places_to_change(broker, app):
-        reads_log = any(isinstance(one.source, LogSource) for one in place.subscriptions)
+        reads_log = any(isinstance(subscription.source, LogSource) for subscription in place.subscriptions)
         if reads_log and isinstance(place.broker, PostgresBroker):
             steps += POSTGRES.on(place.broker, partial(change, subscriptions=place.subscriptions))
     return steps
@@ -107,7 +107,7 @@ def slots(
     if accept is not None:
         if drop is not None:
             raise CommandError("--accept and --drop are two steps: run one after the other")
-        _accept(target, accept, yes, json)
+        _accept_gaps(target, accept, yes, json)
         return
     if drop is not None:
         if not yes:
@@ -122,40 +122,42 @@ def slots(
     where = " on the primary" if listing.standby.error else ""
     if needs_table(listing.slots, json, f"There are no replication slots{where}."):
         detail = slot_detail(listing)
-        shown = table(*detail.columns, title=detail.title, right=("held back", "behind"))
+        output = table(*detail.columns, title=detail.title, right=("held back", "behind"))
         for row in detail.rows:
-            shown.add_row(*(cell(str(value)) for value in row))
-        console().print(shown)
+            output.add_row(*(cell(str(value)) for value in row))
+        console().print(output)
     if not json:
-        _say_problems(listing)
+        _print_problems(listing)
     if listing.standby.error is not None:
         raise CommandError(listing.standby.problem)
 
 
-def _say_problems(listing: SlotListing) -> None:
-    found = listing.slots
+def _print_problems(listing: SlotListing) -> None:
+    listed = listing.slots
     if listing.standby.problem and listing.standby.error is None:
-        say(sentence(listing.standby.problem), "yellow")
+        say(as_sentence(listing.standby.problem), "yellow")
     for _, reason in slot_problems((), listing.gaps):  # also of slots that are gone
         say(reason, "yellow")
-    for title, reason in slot_problems(found, ()):
+    for title, reason in slot_problems(listed, ()):
         say(f"{title}. {reason}", "yellow")
-    for one in found:
-        if is_abandoned(one) and not one.left:
-            place = ["--on-primary"] if one.server == "primary" else []
+    for slot in listed:
+        if is_abandoned(slot) and not slot.left:
+            flags = ["--on-primary"] if slot.server == "primary" else []
             say(
-                f"Nobody reads {one.name}, and the server keeps {mebibytes(one.retained)} of its log for it. If it is "
-                f"no longer used: `{proposed('postgres', 'slots', '--drop', one.name, *place)}`.",
+                f"Nobody reads {slot.name}, and the server keeps {format_mebibytes(slot.retained)} of its log for it. "
+                "If it is "
+                f"no longer used: `{suggest_command('postgres', 'slots', '--drop', slot.name, *flags)}`.",
                 "yellow",
             )
 
 
-def _accept(target: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
+def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
+    """Show the gaps of a slot and its shards, ask for a confirmation unless `yes` is set, and accept them."""
     gaps = POSTGRES.on(target, lambda connection: connection.gaps(slot))
-    stored = POSTGRES.on(target, lambda connection: connection.gaps())
-    others = ", ".join(sorted({gap.slot for gap in stored} - {gap.slot for gap in gaps}))
+    all_gaps = POSTGRES.on(target, lambda connection: connection.gaps())
+    other_slots = ", ".join(sorted({gap.slot for gap in all_gaps} - {gap.slot for gap in gaps}))
     if not gaps:
-        raise CommandError(f"slot {slot!r} has no gap in this database; slots with a gap: {others or 'none'}")
+        raise CommandError(f"slot {slot!r} has no gap in this database; slots with a gap: {other_slots or 'none'}")
     if json and not yes:
         raise CommandError("--json needs --yes, because a question would be a part of the output")
     for gap in () if json else gaps:
@@ -167,8 +169,8 @@ def _accept(target: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
         say_json({"accepted": gaps})
     else:
         say("Accepted. Running apps notice it within 10 seconds.")
-        if others:
-            say(f"Other slots still have a gap: {others}.", "yellow")
+        if other_slots:
+            say(f"Other slots still have a gap: {other_slots}.", "yellow")
 
 
 @reporting
@@ -178,7 +180,7 @@ def copy(
     app: AppOption = None,
 ) -> None:
     """Deliver the existing rows of a table again, while its changes go on."""
-    found = POSTGRES.on(POSTGRES.broker(broker, app, name), lambda connection: connection.copy_again(name))
-    if not found:
+    slot_names = POSTGRES.on(POSTGRES.broker(broker, app, name), lambda connection: connection.copy_again(name))
+    if not slot_names:
         raise CommandError(f"no subscriber has copied {name!r}: it needs Wal({name!r}, snapshot=True)")
-    say(f"The rows of {name} are delivered again for {', '.join(found)}.")
+    say(f"The rows of {name} are delivered again for {', '.join(slot_names)}.")

@@ -1,1 +1,4 @@
-"""Consuming from the standard table. All three forms build on this, and `timing` explains when they claim."""
+"""Consuming from the standard table. All three forms of claims (lease, row lock, advisory lock) build on this.
+
+Start with `queue_source`. `timing` explains when a source claims, and `statements` has the SQL.
+"""

@@ -11,22 +11,30 @@ Record: TypeAlias = asyncpg.Record | tuple[Any, ...]
 
 
 class ClaimRequest(NamedTuple):
-    """A claim of one queue. `open_tokens`: those of its open rows. `shards` and `member` are for a source with shards,
-    and `deadline` for the others; see `late_claims`."""
+    """The parameters of a claim on one queue.
+
+    - `consumer`: the id of the group's row in the table ``consumer``.
+    - `limit`: the highest number of rows.
+    - `token`, `lease`: what the claim writes into its rows, and for how many seconds.
+    - `max_inline_bytes`: the largest body, in bytes, that is returned with its row.
+    - `open_tokens`: the tokens of the source's in-flight rows.
+    - `shards`, `member`: only for a source with shards.
+    - `deadline`: only for the other sources; see `claim_deadlines`.
+    """
 
     consumer: int
     limit: int
     token: int
     lease: float
-    inline: int
+    max_inline_bytes: int
     open_tokens: Sequence[int] = ()
     shards: int = 0
     member: int = 0
     deadline: float = 0.0
 
 
-class Batched(Protocol):
-    """See `BatchedQueue`."""
+class BatchedClaims(Protocol):
+    """A queue whose claims can be sent together with those of other queues. `BatchedQueue` implements it."""
 
     @property
     def is_open(self) -> bool: ...

@@ -1,4 +1,9 @@
-"""Claims rows of the standard table by lease, and keeps the starts of claims up to date."""
+"""Claims rows of the standard table by lease, and moves the cursors from which the next claims start.
+
+`QueueSource` has one `Claimer`, from which the other forms derive theirs. A *tick* is a regular statement that makes
+due rows available and finds the rows before the cursors; see `timing`. In a fair queue, a row's priority is its *turn*;
+see `schema.fair`.
+"""
 
 from __future__ import annotations
 
@@ -11,30 +16,30 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claims
-from streamfw.brokerkit.leases.outcomes import Outcomes
+from streamfw.brokerkit.leases.outcomes import OutcomeWriter
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
-from streamfw.brokerkit.leases.table import BACK, Table
-from streamfw.brokerkit.leases.waiters import Entry, Place
+from streamfw.brokerkit.leases.table import BACK, TableStatements
+from streamfw.brokerkit.leases.waiters import QueueEntry, QueuePosition
 from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema.fair import FIRST_TURN
-from streamfw_postgres.schema.headers import ASKING
+from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 
-from .claim_requests import Batched, ClaimRequest, Record
+from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
 from .keyed_claims import KeyedClaims
 from .late_claims import ClaimDeadlines
-from .range_starts import RangeStarts
-from .statements import LAST, Statements
-from .timing import Ticked
+from .range_starts import ClaimCursors
+from .statements import ABOVE_ALL_PRIORITIES, Statements
+from .timing import TickFindings
 
 __all__ = ["Claimer", "by_priority"]
 
 _by_id = attrgetter("id")
 by_priority = attrgetter("priority", "id")
 # From here on, an empty queue starts again from the first turn. After the last one, a queue is not fair any more.
-_MANY_TURNS = FIRST_TURN + 2**28
+_RESTART_TURNS_ABOVE = FIRST_TURN + 2**28
 
 
 class Claimer(Claims[PostgresDelivery]):
@@ -44,162 +49,199 @@ class Claimer(Claims[PostgresDelivery]):
         self,
         connection: SharedConnection,
         statements: Statements,
-        range_starts: RangeStarts,
-        table: Table[PostgresDelivery],
-        out: OpenRows[PostgresDelivery],
-        outcomes: Outcomes[PostgresDelivery],
+        cursors: ClaimCursors,
+        table: TableStatements[PostgresDelivery],
+        in_flight: OpenRows[PostgresDelivery],
+        outcomes: OutcomeWriter[PostgresDelivery],
         subscription: Subscription,
         lease: float,
         max_body: int,
     ) -> None:
-        super().__init__(table, out, outcomes, subscription, lease, max_body)
+        super().__init__(table, in_flight, outcomes, subscription, lease, max_body)
         self._connection = connection
         self._deadlines = ClaimDeadlines(connection, lease)
         self._sql = statements
-        self._range_starts = range_starts
-        self._ordered = subscription.ordered_by is not None
-        self.consumer = 0
-        self.turn = FIRST_TURN
+        self._cursors = cursors
+        self._is_ordered = subscription.ordered_by is not None
+        self.consumer = 0  # the id of the group's row in the table ``consumer``; set by the source
+        self.last_turn = FIRST_TURN
         """The turn of the last row that was claimed since the last tick, in a fair queue."""
-        self.keyed: KeyedClaims | None = None
-        self.batched: Batched | None = None
+        self.keyed_claims: KeyedClaims | None = None  # set if each key belongs to one process; it then sends the claims
+        self.batched: BatchedClaims | None = None
         """Sends the next claim together with those of other queues."""
-        self.fold: Callable[[], Awaitable[None]] | None = None
+        self.fold_journal: Callable[[], Awaitable[None]] | None = None
         """Counts the deliveries of abandoned claims, in forms that keep a journal of them."""
 
     @property
-    def took(self) -> float:
-        """The seconds of the last statement."""
-        return self._connection.took
+    def last_duration(self) -> float:
+        """How many seconds the last statement took."""
+        return self._connection.last_duration
 
-    async def look(self, connection: DedicatedConnection | None = None) -> asyncpg.Record:
-        """Make due rows available, and look for the lowest available ids from the beginning of the queue. `ticked`
-        takes the answer. `connection`: another connection, because this may take long."""
-        plain = self._sql.tick if self.fold is None else self._sql.tick_journal
-        return await self._tick(connection or self._connection, plain, self._sql.tick_ordered)
+    async def scan(self, connection: DedicatedConnection | None = None) -> asyncpg.Record:
+        """Send a full tick: make due rows available, and find the lowest available ids from the beginning of the queue.
 
-    async def due(self) -> asyncpg.Record:
-        """Only make due rows available."""
-        return await self._tick(self._connection, self._sql.due, self._sql.due_ordered)
+        Pass the result to `apply_tick`. A scan may take long, so it can run on another `connection`.
+        """
+        plain_sql = self._sql.tick if self.fold_journal is None else self._sql.tick_journal
+        return await self._send_tick(connection or self._connection, plain_sql, self._sql.tick_ordered)
 
-    async def _tick(self, connection: DedicatedConnection, plain: str, ordered: str) -> asyncpg.Record:
-        if self.keyed is None:
-            return await connection.row(plain, self.consumer)
-        return await self.keyed.tick(connection, ordered)
+    async def release_due_rows(self) -> asyncpg.Record:
+        """Send a tick that only makes due rows available. Pass the result to `apply_tick`."""
+        return await self._send_tick(self._connection, self._sql.due, self._sql.due_ordered)
 
-    async def ticked(self, row: asyncpg.Record) -> Ticked:
-        """Correct the range starts by the answer of `look` or `due`."""
-        priorities, lows, due, next_due, is_paused, fair_time, *more = row
-        if more and self.fold is not None and more[0]:
-            await self.fold()
-        self._range_starts.ticked(priorities, lows)
+    async def _send_tick(self, connection: DedicatedConnection, plain_sql: str, keyed_sql: str) -> asyncpg.Record:
+        if self.keyed_claims is None:
+            return await connection.row(plain_sql, self.consumer)
+        return await self.keyed_claims.send_tick(connection, keyed_sql)
+
+    async def apply_tick(self, row: asyncpg.Record) -> TickFindings:
+        """Correct the cursors by the result of `scan` or `due_count`, and return the findings for the timing."""
+        priorities, lowest_ids, due_count, next_due, is_paused, fair_time, *extra_columns = row
+        if extra_columns and self.fold_journal is not None and extra_columns[0]:  # the journal has abandoned claims
+            await self.fold_journal()
+        self._cursors.apply_tick(priorities, lowest_ids)
         if fair_time is not None:  # the group exists
-            self._range_starts.fair_time = fair_time
-            await self._move_turn(fair_time, idle=not priorities)
-        claims = self.keyed is not None and await self.keyed.ticked(priorities, *more)
-        replaces_claim = self.keyed is None and not self.cautious
-        return Ticked(claims or bool(priorities), bool(priorities), due >= 1000, next_due, is_paused, replaces_claim)
+            self._cursors.fair_time = fair_time
+            await self._store_turn(fair_time, is_empty=not priorities)
+        keys_need_claim = self.keyed_claims is not None and await self.keyed_claims.apply_tick(
+            priorities, *extra_columns
+        )
+        replaces_claim = self.keyed_claims is None and not self.in_crash_recovery
+        # A tick makes at most 1,000 rows available, so there may be more.
+        return TickFindings(
+            keys_need_claim or bool(priorities),
+            bool(priorities),
+            due_count >= 1000,
+            next_due,
+            is_paused,
+            replaces_claim,
+        )
 
-    async def _move_turn(self, known: int, idle: bool) -> None:
-        """In a fair queue, tell publishers the turn of the last claimed row. `known`: what they know."""
-        turn = self.turn
-        self.turn = FIRST_TURN
-        if turn > known:
+    async def _store_turn(self, stored_turn: int, is_empty: bool) -> None:
+        """In a fair queue, store the turn of the last claimed row, from which publishers count.
+
+        They know `stored_turn` so far.
+        """
+        turn = self.last_turn
+        self.last_turn = FIRST_TURN
+        if turn > stored_turn:
             await self._connection.fetch(self._sql.move_turn, self.consumer, turn)
-        if idle and max(turn, known) > _MANY_TURNS:
+        if is_empty and max(turn, stored_turn) > _RESTART_TURNS_ABOVE:
             await self._connection.fetch(self._sql.restart_turns, self.consumer)
-            self._range_starts.clear()
+            self._cursors.clear()
 
-    async def _take(self, want: int, inline: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
-        rows, more = await self._rows(want, claim, inline)
+    async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
+        rows, may_have_more = await self._send_claim(limit, claim, max_inline_bytes)
         if not rows:
-            if not more:
-                self._range_starts.short()
-            return [], more
-        return self._deliveries(rows, claim, len(rows) == want), more
+            if not may_have_more:
+                self._cursors.record_empty_claim()
+            return [], may_have_more
+        return self._to_deliveries(rows, claim, len(rows) == limit), may_have_more
 
-    def _deliveries(self, rows: Sequence[Record], claim: Claim, full: bool) -> list[PostgresDelivery]:
+    def _to_deliveries(self, rows: Sequence[Record], claim: Claim, is_full: bool) -> list[PostgresDelivery]:
+        """Turn claimed rows into deliveries, in the order of the queue, and move the cursors behind them."""
         name = self._name
-        ordered = self._ordered
+        is_ordered = self._is_ordered
         batch = [
             PostgresDelivery(
-                name=name, body=b, message_id=m, key=k, attempt=a, timestamp=t, raw_headers=h,
-                lane=k if ordered else None, id=i, claim=claim, priority=p, recovered=r,
-                may_ask=h is not None and ASKING in h, stored_headers=h,
+                name=name,
+                body=body,
+                message_id=message_id,
+                key=key,
+                attempt=attempt,
+                timestamp=timestamp,
+                raw_headers=headers,
+                lane=key if is_ordered else None,
+                id=row_id,
+                claim=claim,
+                priority=priority,
+                recovered=recovered,
+                may_ask=headers is not None and REPLY_TO_MARKER in headers,
+                stored_headers=headers,
             )
-            for i, a, r, p, t, m, k, h, b in rows
-        ]  # fmt: skip
-        priorities = {d.priority for d in batch}
+            for row_id, attempt, recovered, priority, timestamp, message_id, key, headers, body in rows
+        ]
+        priorities = {delivery.priority for delivery in batch}
         batch.sort(key=_by_id if len(priorities) == 1 else by_priority)  # `returning` has no defined order
-        self.claimed(batch, priorities, full)
+        self.claimed(batch, priorities, is_full)
         return batch
 
-    async def entries(self, after: Place | None, most: int) -> Sequence[Entry]:
-        """See `ListedRows.entries`."""
-        records = await self._connection.fetch(self._sql.entries, self.consumer, *(after or (-LAST, 0)), most)
-        return list(map(Entry._make, records))
+    async def read_entries(self, after: QueuePosition | None, limit: int) -> Sequence[QueueEntry]:
+        """See `WaiterStatements.read_entries`."""
+        records = await self._connection.fetch(
+            self._sql.entries, self.consumer, *(after or (-ABOVE_ALL_PRIORITIES, 0)), limit
+        )
+        return list(map(QueueEntry._make, records))
 
-    async def end_of_run(self, after: Place, keys: Collection[str]) -> int | None:
-        """See `ListedRows.end_of_run`."""
+    async def find_end_of_run(self, after: QueuePosition, keys: Collection[str]) -> int | None:
+        """See `WaiterStatements.find_end_of_run`."""
         end: int | None = await self._connection.value(self._sql.end_of_run, self.consumer, *after, list(keys))
         return end
 
-    async def claim_ids(self, ids: Sequence[int], inline: int, claim: Claim) -> list[PostgresDelivery]:
-        """See `ListedRows.claim_ids`."""
-        rows = await self._deadlines.fetch(self._sql.claim_ids, self.consumer, ids, claim.token, self._lease, inline)
-        return self._deliveries(rows, claim, full=False) if rows else []
+    async def claim_ids(self, ids: Sequence[int], max_inline_bytes: int, claim: Claim) -> list[PostgresDelivery]:
+        """See `WaiterStatements.claim_ids`."""
+        rows = await self._deadlines.fetch(
+            self._sql.claim_ids, self.consumer, ids, claim.token, self._lease, max_inline_bytes
+        )
+        return self._to_deliveries(rows, claim, is_full=False) if rows else []
 
     def other_priority(self) -> int | None:
-        """See `ListedRows.other_priority`."""
-        return self._range_starts.other_priority()
+        """See `WaiterStatements.other_priority`."""
+        return self._cursors.other_priority()
 
-    async def _give_back_unseen(self, claim: Claim) -> int:
-        if not self._sql.leased:
+    async def _release_unseen(self, claim: Claim) -> int:
+        """Release the rows of a claim whose reply was lost, and return their number."""
+        if not self._sql.uses_leases:
             return 0
-        rows = await self._connection.fetch(self._sql.unseen, self.consumer, claim.token, list(self.spared()))
+        rows = await self._connection.fetch(
+            self._sql.find_unseen, self.consumer, claim.token, list(self.rows_to_skip())
+        )
         for priority, row_id in rows:
-            self._outcomes.returned(priority, row_id, BACK, 0.0)
+            self._outcomes.record_returned(priority, row_id, BACK, 0.0)
         return len(rows)
 
-    async def _usable(self, batch: list[PostgresDelivery]) -> list[PostgresDelivery]:
-        if self.keyed is not None and await self.keyed.misplaced(batch):
-            await self.give_back(batch)
+    async def _filter_deliverable(self, batch: list[PostgresDelivery]) -> list[PostgresDelivery]:
+        """Return the batch, or release it and return nothing if it would overtake earlier rows of its keys."""
+        if self.keyed_claims is not None and await self.keyed_claims.mend_misplaced_turns(batch):
+            await self.release(batch)
             return []
         return batch
 
     def claimed(self, batch: list[PostgresDelivery], priorities: set[int], full: bool) -> None:
-        """Move the range starts behind the claimed rows."""
+        """Move the cursors behind the claimed rows. `batch` is sorted, and `priorities` has those of its rows."""
         if batch[-1].priority >= FIRST_TURN:
-            self.turn = batch[-1].priority
-        if self.keyed is not None:  # which has moved them
+            self.last_turn = batch[-1].priority
+        if self.keyed_claims is not None:  # it has already moved the cursors
             return
         if batch[-1].priority >= FIRST_TURN:
-            self._range_starts.claimed(self.turn, batch[-1].id, full)
+            self._cursors.claimed(self.last_turn, batch[-1].id, full)
         for priority in priorities:
             if priority < FIRST_TURN:
-                rows = [d for d in batch if d.priority == priority] if len(priorities) > 1 else batch
-                self._range_starts.claimed(priority, rows[-1].id, full, rows[0].id)
+                rows = (
+                    [delivery for delivery in batch if delivery.priority == priority] if len(priorities) > 1 else batch
+                )
+                self._cursors.claimed(priority, rows[-1].id, full, rows[0].id)
 
-    async def _rows(self, want: int, claim: Claim, inline: int) -> tuple[Sequence[Record], bool]:
-        """Return the claimed rows, and whether there may be more even if these are none."""
-        spared = cast("Mapping[int, str | None]", self.spared())
-        batched = None if spared else self.batched
-        request = ClaimRequest(self.consumer, want, claim.token, self._lease, inline)
-        if self.keyed is not None:
-            member = self.keyed.member
-            found = await self.keyed.rows(request, spared, batched)
-            if self.keyed.member != member:  # the answer was dropped
-                self.unanswered.note(claim)
-            return found
+    async def _send_claim(self, limit: int, claim: Claim, max_inline_bytes: int) -> tuple[Sequence[Record], bool]:
+        """Claim up to `limit` rows. Return them, and whether there may be more even if these are none."""
+        rows_to_skip = cast("Mapping[int, str | None]", self.rows_to_skip())
+        batched = None if rows_to_skip else self.batched
+        request = ClaimRequest(self.consumer, limit, claim.token, self._lease, max_inline_bytes)
+        if self.keyed_claims is not None:
+            member = self.keyed_claims.member_token
+            result = await self.keyed_claims.claim_rows(request, rows_to_skip, batched)
+            if self.keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
+                self.in_doubt.record(claim)
+            return result
         if batched is not None:
-            deadline = time.time() + self._deadlines.ahead
-            request = ClaimRequest(*request[:5], self._out.tokens(), deadline=deadline)
+            deadline = time.time() + self._deadlines.deadline_offset
+            request = ClaimRequest(*request[:5], self._in_flight.tokens(), deadline=deadline)
             if (rows := await batched.claim(request)) is not None:
                 return rows, False
-            if claim.until - time.monotonic() < self._lease / 2:  # alone, it would get a new deadline
+            if claim.until - time.monotonic() < self._lease / 2:  # Sent alone, this old claim would get a new deadline.
                 return [], True
-        ranges = self._range_starts.ranges(time.monotonic())
-        arguments = (self.consumer, want, claim.token, self._lease, inline, *ranges, list(spared))
+        ranges = self._cursors.ranges(time.monotonic())
+        arguments = (self.consumer, limit, claim.token, self._lease, max_inline_bytes, *ranges, list(rows_to_skip))
         return await self._deadlines.fetch(self._sql.claim, *arguments), False
 
 

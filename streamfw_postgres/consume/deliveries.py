@@ -1,23 +1,23 @@
-"""Deliveries from the queue table."""
+"""`PostgresDelivery`: a claimed row of the standard table, as a source hands it to the pump."""
 
 from __future__ import annotations
 
-from streamfw.brokerkit.header_column import interruption
+from streamfw.brokerkit.header_column import interrupted_at
 from streamfw.brokerkit.leases.rows import LeasedDelivery
 from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema import headers
 
 
 class PostgresDelivery(LeasedDelivery, gc=False, kw_only=True):
-    """A claimed row."""
+    """A claimed row of the standard table. `id` is its primary key."""
 
     id: int
 
     decode_headers = staticmethod(headers.decode)
 
     def due_again(self) -> float:
-        """See `Delivery.due_again`."""
-        return interruption(self.stored_headers)
+        """See `Delivery.due_again`. The value comes from the stored headers."""
+        return interrupted_at(self.stored_headers)
 
 
 keep_names(__name__)

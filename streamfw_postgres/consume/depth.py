@@ -1,4 +1,4 @@
-"""Measures how many messages wait for a source, while somebody reads its metrics."""
+"""Measures how many messages wait for a source, as long as its metrics are read."""
 
 from __future__ import annotations
 
@@ -8,44 +8,45 @@ from typing import Final
 
 from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.util.pace import Pace
+from streamfw.util.pace import MeasurementPace
 
-from .upkeep import Upkeep
+from .upkeep import SourceMaintenance
 
-_EVERY: Final = 5.0  # seconds between two measurements
-MOST: Final = 100_000  # counting stops here, because it reads the index
+_INTERVAL_SECONDS: Final = 5.0  # between two measurements
+MAX_COUNTED_MESSAGES: Final = 100_000  # counting stops here, because it reads the index
 
 
 class DepthGauge:
     """The depth of one consumer's queue. `read` returns the last measurement, and requests further ones."""
 
-    def __init__(self, upkeep: Upkeep, owner: Supervisor) -> None:
-        self.consumer = 0
-        self._upkeep = upkeep
+    def __init__(self, maintenance: SourceMaintenance, owner: Supervisor) -> None:
+        self.consumer = 0  # the id of the group; set by the source
+        self._maintenance = maintenance
         self._loop = asyncio.get_running_loop()
-        self._wanted = asyncio.Event()
-        self._waking = LoopCall(self._wanted.set)
-        self._pace = Pace()
-        self._values: Mapping[str, float] = {}
+        self._is_wanted = asyncio.Event()  # set while the metrics are read
+        self._wake_from_thread = LoopCall(self._is_wanted.set)
+        self._pace = MeasurementPace()
+        self._gauges: Mapping[str, float] = {}
         self._tasks = owner.child()
 
     def read(self) -> Mapping[str, float]:
         """Return the last values. Thread-safe."""
-        self._pace.want()
-        if self._tasks.tasks and not self._wanted.is_set():
-            self._waking.request()
-        return self._values
+        self._pace.record_read()
+        if self._tasks.tasks and not self._is_wanted.is_set():
+            self._wake_from_thread.request()
+        return self._gauges
 
     def start(self) -> None:
-        """Start."""
-        self._tasks.repeat("measuring the depth", self._measuring)
+        """Start the task that measures whenever the metrics are read."""
+        self._tasks.repeat("measuring the depth", self._measure)
 
-    async def _measuring(self) -> None:
-        await self._wanted.wait()
+    async def _measure(self) -> None:
+        """Wait until the metrics are read, and then measure once, at the same time as the other sources."""
+        await self._is_wanted.wait()
         now = self._loop.time()
-        await asyncio.sleep(self._upkeep.next(now, _EVERY) - now)
+        await asyncio.sleep(self._maintenance.next_aligned_time(now, _INTERVAL_SECONDS) - now)
         if not self._pace.is_wanted:
-            self._wanted.clear()
+            self._is_wanted.clear()
             return
-        waiting, delayed, oldest = await self._upkeep.depth(self.consumer, MOST)
-        self._values = {"waiting": waiting, "delayed": delayed, "oldest_seconds": oldest or 0.0}
+        waiting, delayed, oldest = await self._maintenance.measure_depth(self.consumer, MAX_COUNTED_MESSAGES)
+        self._gauges = {"waiting": waiting, "delayed": delayed, "oldest_seconds": oldest or 0.0}

@@ -1,11 +1,11 @@
-"""The parts of a connection that its sources use."""
+"""The parts of a `PostgresConnection` that its sources use, as protocols, because it imports the sources."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Protocol
 
-from streamfw.brokerkit.leases.source import Home
+from streamfw.brokerkit.leases.source import SourceOwner
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
@@ -16,13 +16,13 @@ from streamfw_postgres.settings import Settings
 
 from .polling import Poller
 from .statements import Statements
-from .upkeep import Upkeep
+from .upkeep import SourceMaintenance
 
-__all__ = ["Host", "PublishesInTransaction"]
+__all__ = ["PublishesInTransaction", "SourceHost"]
 
 
 class PublishesInTransaction(Protocol):
-    """See `TransactionPublisher`."""
+    """Publishes in a handler's transaction. `TransactionPublisher` implements it."""
 
     schema: str
 
@@ -33,25 +33,25 @@ class PublishesInTransaction(Protocol):
         """Execute a statement in its transaction."""
 
     async def emit(self, connection: Pooled, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
-        """Write into the log, in its transaction."""
+        """Write into the write-ahead log, in its transaction."""
 
     async def end(self) -> None:
-        """Wait for publishes that have begun, and refuse later ones."""
+        """Wait for publishes that have started, and refuse later ones."""
 
     def committed(self) -> None:
         """Wake the subscribers after the commit."""
 
 
-class Host(Home, Protocol):
-    """See `PostgresConnection`."""
+class SourceHost(SourceOwner, Protocol):
+    """What a source needs of the connection that has opened it. `PostgresConnection` implements it."""
 
     settings: Settings
     statements: Statements
-    pool: HandlerPool
-    sessions: SessionPool
-    looking: SharedConnection
+    pool: HandlerPool  # for transactional handlers
+    sessions: SessionPool  # for claims and settlements
+    lookup_trouble: SharedConnection  # for statements that read whole queues
     poller: Poller
-    upkeep: Upkeep
+    upkeep: SourceMaintenance
     address: int
     """Names the channel that only this connection listens to."""
 
@@ -64,7 +64,7 @@ class Host(Home, Protocol):
         """True behind a pooler of transactions."""
 
     def shared(self, name: str, timeout: float | None = None) -> SharedConnection:
-        """See `Access.shared`."""
+        """Return a new connection that borrows a session for each call; see `DatabaseAccess.new_shared`."""
 
     def transaction_publisher(self) -> PublishesInTransaction:
         """Return a publisher for one handler's transaction."""

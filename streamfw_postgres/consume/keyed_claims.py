@@ -1,11 +1,11 @@
-"""Claims of a source whose keys belong to it alone.
+"""Claims of a source that owns its keys: no other process claims their rows. See `shards`.
 
-One key must not stop the others, so claims pass over a key
+One key must not stop the others, so claims skip a key
 
-- while it is *hot*: many of its messages are open, because it has a backlog or waits for a retry;
-- until the next tick, if another transaction has locked one of its rows;
+- while it is *hot*: many of its messages are in flight, because it has a backlog or waits for a retry;
+- until the next *tick*, the source's regular check of its queue, if another transaction has locked one of its rows;
 - while a handler still runs with a row of it that was lost;
-- while it is held in the table (`put_back`).
+- while it is *held*: a row of the table ``held_key`` stops it until its retry is due (`Statements.release_and_hold`).
 """
 
 from __future__ import annotations
@@ -21,110 +21,128 @@ from streamfw.brokerkit.leases.rows import OpenRows
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .claim_requests import Batched, ClaimRequest, Record
+from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
-from .keyed_starts import KeyedStarts, Survey
-from .shards import Shards
+from .keyed_starts import ClaimReport, KeyedCursors
+from .shards import ShardMembership
 from .statements import Statements
 
-# Open messages from which a key is hot, and until it is not any more.
-MANY = 50
-FEW = 25
-_OTHERS_FIRST = 10.0  # seconds that held keys wait at most for claims to reach the end of the queue
-_survey = msgspec.json.Decoder(Survey).decode
+# A key becomes hot with this many in-flight messages.
+HOT_KEY_ROWS = 50
+COOL_KEY_ROWS = 25  # with fewer, it is not hot any more
+_MAX_HOLD_OVERRUN_SECONDS = 10.0  # how long held keys wait at most for claims to reach the end of the queue
+_decode_report = msgspec.json.Decoder(ClaimReport).decode
 
 
 class KeyedClaims:
-    """Sends the claims and ticks of one source."""
+    """Sends the claims and ticks of one source, for its `Claimer`, and chooses the keys to skip."""
 
     def __init__(
         self,
         connection: DedicatedConnection,
         statements: Statements,
-        out: OpenRows[PostgresDelivery],
-        starts: KeyedStarts,
-        shards: Shards,
+        in_flight: OpenRows[PostgresDelivery],
+        cursors: KeyedCursors,
+        shards: ShardMembership,
     ) -> None:
         self._connection = connection
         self._sql = statements
-        self._out = out
-        self._starts = starts
+        self._in_flight = in_flight
+        self._cursors = cursors
         self._shards = shards
-        self._hot: set[str] = set()
-        self._locked: set[str] = set()
-        self._holds_end_at = 0.0
+        self._hot_keys: set[str] = set()
+        self._locked_keys: set[str] = set()  # another transaction has locked one of their rows; cleared by each tick
+        self._next_hold_end_at = 0.0  # monotonic time before which expired holds are not ended
         self.has_turns = False
         """True if the queue is fair, or has had rows from a time when it was."""
 
     @property
-    def member(self) -> int:
+    def member_token(self) -> int:
         """The token of the member that claims. It changes when the shards are lost."""
         return self._shards.token
 
-    async def rows(
-        self, request: ClaimRequest, spared: Mapping[int, str | None], batched: Batched | None
+    async def claim_rows(
+        self, request: ClaimRequest, rows_to_skip: Mapping[int, str | None], batched: BatchedClaims | None
     ) -> tuple[Sequence[Record], bool]:
-        """Claim once, except for the ids and keys in `spared`. Return the rows, and whether there may be more."""
-        counts = self._counts()
-        want = request.limit
-        self._hot = {k for k, count in counts.items() if k is not None and count >= (FEW if k in self._hot else MANY)}
-        passed = self._hot | self._locked | {key for key in spared.values() if key is not None}
+        """Claim once, except for the ids and keys in `rows_to_skip`. Return the rows, and whether there may be more."""
+        counts = self._count_rows_by_key()
+        limit = request.limit
+        self._hot_keys = {
+            key
+            for key, count in counts.items()
+            if key is not None and count >= (COOL_KEY_ROWS if key in self._hot_keys else HOT_KEY_ROWS)
+        }
+        skipped_keys = self._hot_keys | self._locked_keys | {key for key in rows_to_skip.values() if key is not None}
         consumer, member = self._shards.member
         shards = self._shards.claimable
-        if batched is not None and not passed:  # the starts stay where they are, and hold for their old snapshot
-            together = await batched.claim(ClaimRequest(consumer, *request[1:5], self._out.tokens(), shards, member))
+        # The cursors stay where they are, and remain valid for their old snapshot.
+        if batched is not None and not skipped_keys:
+            batched_rows = await batched.claim(
+                ClaimRequest(consumer, *request[1:5], self._in_flight.tokens(), shards, member)
+            )
             if self._shards.token != member:
                 return [], False
-            if together is not None:
-                self._starts.full = len(together) == want
-                return together, self._starts.full or not batched.is_open  # a claim alone moves the starts
-        ranges = self._starts.begin(time.monotonic(), shards, passed)
-        plain = (consumer, want, request.token, request.lease, request.inline, *ranges, list(spared))
-        keyed = (self._out.tokens(), shards, member, list(passed), self._starts.snapshot)
-        rows = await self._connection.fetch(self._sql.claim_ordered, *plain, *keyed)
-        survey = _survey(rows.pop()[5])
-        if not survey.member or self._shards.token != member:  # all shards were lost, and others may have these rows
+            if batched_rows is not None:
+                self._cursors.last_was_full = len(batched_rows) == limit
+                # Only a claim that is sent alone moves the cursors.
+                return batched_rows, self._cursors.last_was_full or not batched.is_open
+        ranges = self._cursors.before_claim(time.monotonic(), shards, skipped_keys)
+        plain_values = (
+            consumer,
+            limit,
+            request.token,
+            request.lease,
+            request.max_inline_bytes,
+            *ranges,
+            list(rows_to_skip),
+        )
+        keyed_values = (self._in_flight.tokens(), shards, member, list(skipped_keys), self._cursors.snapshot)
+        rows = await self._connection.fetch(self._sql.claim_ordered, *plain_values, *keyed_values)
+        report = _decode_report(rows.pop()[5])  # the last row is no message, and has the report in its sixth column
+        if not report.member or self._shards.token != member:  # all shards were lost, and others may have these rows
             return [], False
-        full = len(rows) + len(survey.skipped) == want
-        self._starts.end(survey, [(row[3], row[0]) for row in rows], full)
-        self._locked.update(key for _, _, key in survey.skipped if key is not None)
-        if not full:
-            self._holds_end_at = 0.0
-        return rows, full or self.cooled
+        is_full = len(rows) + len(report.skipped) == limit
+        self._cursors.after_claim(report, [(row[3], row[0]) for row in rows], is_full)  # (priority, id)
+        self._locked_keys.update(key for _, _, key in report.skipped if key is not None)
+        if not is_full:
+            self._next_hold_end_at = 0.0
+        return rows, is_full or self.has_cooled_key
 
-    async def misplaced(self, batch: Sequence[PostgresDelivery]) -> bool:
+    async def mend_misplaced_turns(self, batch: Sequence[PostgresDelivery]) -> bool:
         """Return whether rows were about to overtake earlier ones of their key that have later turns, and mend that.
 
         Such rows were published with an old snapshot, while the queue became fair, or after it ceased to be.
         """
-        ids = [d.id for d in batch if d.key is not None] if self.has_turns else ()
+        ids = [delivery.id for delivery in batch if delivery.key is not None] if self.has_turns else ()
         return bool(ids and await self._connection.value(self._sql.join_turns, ids))
 
-    async def tick(self, connection: DedicatedConnection, sql: str) -> asyncpg.Record:
-        """Send a tick."""
+    async def send_tick(self, connection: DedicatedConnection, sql: str) -> asyncpg.Record:
+        """Send the statement of a tick for our shards, without the hot keys."""
         return await connection.row(
-            sql, self._shards.consumer, self._out.tokens(), self._shards.claimable, list(self._hot)
+            sql, self._shards.consumer, self._in_flight.tokens(), self._shards.claimable, list(self._hot_keys)
         )
 
-    async def ticked(self, priorities: Sequence[int], newest: int | None = None, hold_over: bool = False) -> bool:
-        """Use the answer of a tick, between two claims. Return whether to claim, even if it has found no rows."""
+    async def apply_tick(
+        self, priorities: Sequence[int], newest_id: int | None = None, has_expired_hold: bool = False
+    ) -> bool:
+        """Apply the result of a tick, between two claims. Return whether to claim, even if it has found no rows."""
         self.has_turns = self.has_turns or any(priority >= FIRST_TURN for priority in priorities)
-        claims = bool(self._locked) or newest not in (None, self._starts.newest)
-        self._locked.clear()
-        if hold_over and time.monotonic() >= self._holds_end_at:
-            self._holds_end_at = time.monotonic() + _OTHERS_FIRST
-            self._starts.clear()
+        should_claim = bool(self._locked_keys) or newest_id not in (None, self._cursors.newest_id)
+        self._locked_keys.clear()
+        if has_expired_hold and time.monotonic() >= self._next_hold_end_at:
+            self._next_hold_end_at = time.monotonic() + _MAX_HOLD_OVERRUN_SECONDS
+            self._cursors.clear()
             await self._connection.count(self._sql.end_holds, self._shards.consumer, self._shards.claimable)
-        self._starts.newest = newest or self._starts.newest
-        return claims or hold_over
+        self._cursors.newest_id = newest_id or self._cursors.newest_id
+        return should_claim or has_expired_hold
 
-    def _counts(self) -> Counter[str | None]:
-        return Counter([d.key for d in self._out.rows.values()])
+    def _count_rows_by_key(self) -> Counter[str | None]:
+        return Counter([delivery.key for delivery in self._in_flight.rows.values()])
 
     @property
-    def cooled(self) -> bool:
+    def has_cooled_key(self) -> bool:
         """True if a key is not hot any more, so that its next messages can be claimed."""
-        if not self._hot:
+        if not self._hot_keys:
             return False
-        counts = self._counts()
-        return any(counts[key] < FEW for key in self._hot)
+        counts = self._count_rows_by_key()
+        return any(counts[key] < COOL_KEY_ROWS for key in self._hot_keys)

@@ -1,15 +1,16 @@
-"""Range starts that never lie behind an available row with a key, so that no message overtakes one of its key.
+"""Claim cursors that never lie behind an available row with a key, so that no message overtakes one of its key.
 
 Theory of operation
-    Plain range starts are hints, which a tick corrects later. Here that would be too late. These starts hold for the
-    snapshot of the last claim. Each row names its transaction, so the next claim finds the rows that were committed
+    A *cursor* is the position in the index from which claims read one range of priorities; see `claim_cursors`. Plain
+    cursors are hints, which a later scan (a *tick*) corrects. Here that would be too late. These cursors are exact for
+    the snapshot of the last claim. Each row names its transaction, so the next claim finds the rows that were committed
     since, in an index, and starts before them. It reads each of them once, however long any transaction stays open.
 
-    Only a claim moves a start forward. Everything that moves one back takes effect when the next claim begins, so the
-    answer of a claim that is under way cannot undo it.
+    Only a claim moves a cursor forward. Everything that moves one back takes effect when the next claim starts, so the
+    reply to a claim that is under way cannot undo it.
 
-    Claims pass over some keys. For each, we keep where claims started before, and go back there afterwards. We also
-    keep how far they came, so that they do not walk over the same backlog each time its key is passed over again.
+    Claims skip some keys. For each, we keep where the cursors were before, and go back there afterwards. We also keep
+    how far they came, so that claims do not walk over the same backlog each time its key is skipped again.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ import msgspec
 
 from streamfw_postgres.schema.fair import FIRST_TURN, LAST_TURN
 
-from .range_starts import RangeStarts, place_of
+from .range_starts import ClaimCursors, range_and_position
 
 
-class Survey(msgspec.Struct):
-    """The findings of a claim beside its rows.
+class ClaimReport(msgspec.Struct):
+    """What a claim returns beside its rows. It is decoded from the JSON of `keyed_statements.CLAIM`.
 
-    - `member`: the claim was allowed.
+    - `member`: the claim was allowed, because this process is still a member.
+    - `snapshot`: the snapshot of the claim.
     - `arrived`: priority and id of the first new row of each range.
     - `skipped`: priority, id and key of locked rows, and of those behind them.
     """
@@ -37,90 +39,109 @@ class Survey(msgspec.Struct):
     skipped: list[tuple[int, int, str | None]]
 
 
-class KeyedStarts(RangeStarts):
-    """The range starts of a source with shards. Each claim calls `begin`, and `end` if it got an answer."""
+class KeyedCursors(ClaimCursors):
+    """The cursors of a source with shards.
+
+    Each claim calls `before_claim`, and then `after_claim` if it got a reply.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.snapshot: str | None = None
-        self.newest = 0
-        """An id that has been used. A claim that is not full has looked at least this far."""
-        self._shards = 0
-        self._back: dict[int, int] = {}
-        self._before: dict[str, dict[int, int]] = {}
-        self._ahead: dict[int, int] = {}
-        self._ahead_of: set[str] = set()  # the keys for which `_ahead` does not hold
+        self.snapshot: str | None = None  # of the last claim
+        self.newest_id = 0
+        """An id that has been used. A claim that is not full has read at least this far."""
+        self._shards = 0  # those of the last claim, one bit each
+        self._pending_rewinds: dict[int, int] = {}  # by range: where its cursor goes back to at the next claim
+        # By skipped key: the cursors when claims started to skip it.
+        self._cursors_before_skip: dict[str, dict[int, int]] = {}
+        self._furthest: dict[int, int] = {}  # by range: how far claims came while they skipped keys
+        self._furthest_skipped_keys: set[str] = set()  # the keys whose rows may lie before `_furthest`
 
-    def begin(self, now: float, shards: int, passed: set[str]) -> tuple[list[int], list[int], list[int]]:
-        """Return the ranges for a claim from `shards` that passes over some keys."""
-        if shards & ~self._shards:
+    def before_claim(self, now: float, shards: int, skipped_keys: set[str]) -> tuple[list[int], list[int], list[int]]:
+        """Return the ranges for a claim from `shards` that skips some keys; see `ClaimCursors.ranges`."""
+        if shards & ~self._shards:  # new shards may have rows anywhere
             self.snapshot = None
-            self._before = {}
-            self._ahead = {}
-            self._lows = dict.fromkeys((0, *self._lows), 0)
-            self._aging = {}
+            self._cursors_before_skip = {}
+            self._furthest = {}
+            self._current = dict.fromkeys((0, *self._current), 0)
+            self._recent = {}
             self._lagged = {}
         self._shards = shards
-        back = self._back
-        self._back = {}
-        self._move_back(back)
-        for key in self._before.keys() - passed:
-            before = self._before.pop(key)
-            for lows in (self._lows, self._aging, self._lagged):
-                lows.update({place: min(low, before.get(place, 0)) for place, low in lows.items()})
-        self._pass_over(passed)
-        if passed:
-            self.full = True  # an older start would walk over their backlog again
-            if passed >= self._ahead_of:
-                self._lows.update({place: max(low, self._lows[place]) for place, low in self._ahead.items()})
+        rewinds = self._pending_rewinds
+        self._pending_rewinds = {}
+        self._rewind(rewinds)
+        for key in self._cursors_before_skip.keys() - skipped_keys:  # these keys are not skipped any more
+            before = self._cursors_before_skip.pop(key)
+            for cursors in (self._current, self._recent, self._lagged):
+                cursors.update(
+                    {range_key: min(position, before.get(range_key, 0)) for range_key, position in cursors.items()}
+                )
+        self._record_skipped(skipped_keys)
+        if skipped_keys:
+            self.last_was_full = True  # an older cursor would walk over their backlog again
+            if skipped_keys >= self._furthest_skipped_keys:
+                self._current.update(
+                    {
+                        range_key: max(position, self._current[range_key])
+                        for range_key, position in self._furthest.items()
+                    }
+                )
         ranges = self.ranges(now)
         if ranges[0][0] >= FIRST_TURN and 0 in ranges[0]:  # rows from before the queue was fair precede all turns
-            plain = ranges[0].index(0)
+            plain_index = ranges[0].index(0)
             for column in ranges:
-                column.insert(0, column.pop(plain))
+                column.insert(0, column.pop(plain_index))
         return ranges
 
-    def end(self, survey: Survey, taken: list[tuple[int, int]], full: bool) -> None:
-        """Move behind what a claim has seen. `taken`: priority and id of its rows."""
-        self.snapshot = survey.snapshot
-        self.full = full
-        self._move_back(dict(place_of(priority, row_id - 1) for priority, row_id in survey.arrived))
-        self._pass_over(key for _, _, key in survey.skipped if key is not None)
-        for priority, last in dict(sorted(taken + [row[:2] for row in survey.skipped])).items():
-            self.claimed(priority, last, full)
-        if full:
+    def after_claim(self, report: ClaimReport, taken: list[tuple[int, int]], is_full: bool) -> None:
+        """Move the cursors behind what a claim has seen. `taken` has the priority and id of each of its rows."""
+        self.snapshot = report.snapshot
+        self.last_was_full = is_full
+        self._rewind(dict(range_and_position(priority, row_id - 1) for priority, row_id in report.arrived))
+        self._record_skipped(key for _, _, key in report.skipped if key is not None)
+        for priority, last_id in dict(sorted(taken + [row[:2] for row in report.skipped])).items():
+            self.claimed(priority, last_id, is_full)
+        if is_full:
             return
-        for place in self._lows:
-            if place < FIRST_TURN or self._before:
-                self.claimed(place if place < FIRST_TURN else LAST_TURN, self.newest, full)
-        if self._before:
-            self._ahead = dict(self._lows)
-            self._ahead_of = set(self._before)
+        for range_key in self._current:
+            if range_key < FIRST_TURN or self._cursors_before_skip:
+                self.claimed(range_key if range_key < FIRST_TURN else LAST_TURN, self.newest_id, is_full)
+        if self._cursors_before_skip:
+            self._furthest = dict(self._current)
+            self._furthest_skipped_keys = set(self._cursors_before_skip)
 
-    def _pass_over(self, keys: Iterable[str]) -> None:
+    def _record_skipped(self, keys: Iterable[str]) -> None:
+        """Save the current cursors for each of these keys that was not skipped so far."""
         for key in keys:
-            if key not in self._before:
-                self._before[key] = dict(self._lows)
+            if key not in self._cursors_before_skip:
+                self._cursors_before_skip[key] = dict(self._current)
 
-    def _move_back(self, starts: dict[int, int]) -> None:
-        for place, start in starts.items():
-            for lows in (self._lows, self._aging, self._lagged, self._ahead, *self._before.values()):
-                if lows.get(place, start) > start:
-                    lows[place] = start
+    def _rewind(self, positions: dict[int, int]) -> None:
+        """Move every cursor of each range back to its position in `positions`, unless it is already before that."""
+        for range_key, position in positions.items():
+            for cursors in (
+                self._current,
+                self._recent,
+                self._lagged,
+                self._furthest,
+                *self._cursors_before_skip.values(),
+            ):
+                if cursors.get(range_key, position) > position:
+                    cursors[range_key] = position
 
-    def ticked(self, priorities: Sequence[int], lows: Sequence[int]) -> None:
-        """See `RangeStarts.ticked`. The answer may be older than the last claim, so it moves no start forward."""
-        for priority, low in zip(priorities, lows, strict=True):
-            if self._has_room(place := min(priority, FIRST_TURN)):
-                self._lows.setdefault(place, 0)
-            self.lower(priority, low)
+    def apply_tick(self, priorities: Sequence[int], lowest_ids: Sequence[int]) -> None:
+        """Apply the result of a tick. It may be older than the last claim, so it moves no cursor forward."""
+        for priority, lowest_id in zip(priorities, lowest_ids, strict=True):
+            if self._may_track(range_key := min(priority, FIRST_TURN)):
+                self._current.setdefault(range_key, 0)
+            self.rewind_to(priority, lowest_id)
 
-    def lower(self, priority: int, row_id: int) -> None:
-        """See `RangeStarts.lower`."""
-        place, start = place_of(priority, row_id - 1)
-        self._back[place] = min(start, self._back.get(place, start))
+    def rewind_to(self, priority: int, row_id: int) -> None:
+        """Record that a row is available again. The cursor moves back before it at the next claim."""
+        range_key, position = range_and_position(priority, row_id - 1)
+        self._pending_rewinds[range_key] = min(position, self._pending_rewinds.get(range_key, position))
 
     def clear(self) -> None:
-        """See `RangeStarts.clear`."""
+        """Let the next claim start from the beginning, as it does for new shards."""
         self._shards = 0
-        self.newest = 0
+        self.newest_id = 0

@@ -1,14 +1,17 @@
-"""SQL for subscriptions whose keys belong to one process each (`shards`).
+"""SQL for subscriptions whose keys belong to one process each. `Statements` fills in the placeholders.
 
-All rows of its keys are available to a process that it does not have open itself (``token <> all(..)``), whatever lease
-another one has left on them.
+Such a process is a *member*, and owns the *shards* into which the keys are hashed; see `shards`. All rows of its keys
+are available to it unless it has them in flight itself (``token <> all(..)``), whatever lease another process has left
+on them. A *hold* is a row of the table ``held_key``, which stops a key until its retry is due.
+
+``{m}``, ``{n}`` and ``{k}`` stand for the numbers of the parameters with the tokens, the shards and the keys to skip.
 """
 
 from __future__ import annotations
 
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
-from streamfw_postgres.schema.row_ages import returned_sql
+from streamfw_postgres.schema.row_ages import requeued_mark_sql
 
 
 def in_shards(shards: str) -> str:
@@ -16,18 +19,18 @@ def in_shards(shards: str) -> str:
     return f"({shards}::bigint = {ALL_SHARDS} or (1::bigint << {SHARD_SQL.format(q='q')}) & {shards} <> 0)"
 
 
-KEYS = " and " + in_shards("${n}")
-# Parameter m: the tokens of this member's open rows. k: keys to pass over.
-FREE = f"""q.token <> all(${{m}}::bigint[]){KEYS}
+AND_IN_SHARDS = " and " + in_shards("${n}")
+# The condition that this member may claim row ``q``. Parameter m: the tokens of its in-flight rows. k: keys to skip.
+IS_CLAIMABLE = f"""q.token <> all(${{m}}::bigint[]){AND_IN_SHARDS}
   and (q.key is null or q.key not in (select unnest(${{k}}::text[])) and (
     not exists (select from {{schema}}.held_key h where h.consumer = $1)
     or (select false from {{schema}}.held_key h where h.consumer = $1 and h.key_hash = hashtextextended(q.key, 0))
       is null))"""
 
-# $1..$9 as in the plain claim, $10 tokens, $11 shards, $12 the member's token, $13 keys to pass over, $14 the snapshot
-# of the last claim. The last row is no message: it has a `Survey` in the place of the message id.
+# $1..$9 as in the plain claim, $10 tokens, $11 shards, $12 the member's token, $13 keys to skip, $14 the snapshot of
+# the last claim. The last row is no message: it has a `ClaimReport` in the place of the message id.
 #
-# - The lock on the member prevents that it ends between this check and the commit.
+# - The lock on the member keeps it from ending between this check and the commit.
 # - `arrived`: the first row of each range that was committed since the last claim. The range begins there at the
 #   latest. ``offset 0`` keeps the planner from choosing another index.
 # - A row that another transaction has locked is skipped, together with the later ones of its key.
@@ -44,7 +47,7 @@ arrived as materialized (
   from commits t cross join lateral (
     select a.priority, a.id, a.key, a.message_id, a.run_at from {{schema}}.message a
     where a.consumer = $1 and a.key is not null and a.xid between t.low and t.high offset 0) q
-  where q.run_at is null{KEYS} group by 1),
+  where q.run_at is null{AND_IN_SHARDS} group by 1),
 found as materialized (
   select c.* from (
     select u.until, least(array[u.priority, u.low], (
@@ -54,7 +57,7 @@ found as materialized (
     select q.priority, q.id, q.key from {{schema}}.message q
     where q.consumer = (select consumer from member) and q.run_at is null
       and (q.priority, q.id) > (r.start[1], r.start[2]) and q.priority < r.until
-      and q.id <> all($9::bigint[]) and {FREE}
+      and q.id <> all($9::bigint[]) and {IS_CLAIMABLE}
     order by q.priority, q.id limit $2) c
   limit $2),
 got as materialized (
@@ -74,19 +77,21 @@ select null, null, null, null, null, json_build_object(
   'arrived', array(select to_json(place) from arrived),
   'skipped', array(select json_build_array(priority, id, key) from skipped))::text, null, null, null"""
 
-_OVER = """h.consumer = $1 and h.until <= now()
+# The hold ``h`` is over, and its key is in one of our shards, of which there are 60.
+_HOLD_HAS_EXPIRED = """h.consumer = $1 and h.until <= now()
   and (1::bigint << ((h.key_hash & 9223372036854775807) % 60)::int) & ${n}::bigint <> 0"""
 # More columns of a tick: the newest id (null without the right to read the sequence), and whether a hold is over.
-TICK = f""",
+TICK_COLUMNS = f""",
   (select pg_sequence_last_value(s) from pg_get_serial_sequence('{{schema}}.message', 'id') n, to_regclass(n) s
     where has_sequence_privilege(s, 'select')),
-  exists (select from {{schema}}.held_key h where {_OVER})"""
+  exists (select from {{schema}}.held_key h where {_HOLD_HAS_EXPIRED})"""
 # $1 consumer, $2 shards.
-END_HOLDS = f"delete from {{schema}}.held_key h where {_OVER}"
+END_HOLDS = f"delete from {{schema}}.held_key h where {_HOLD_HAS_EXPIRED}"
 
-# $1 consumer, $2 the member's token, $3 ids, $4 tokens, $5 next attempts, $6 see `returned_sql`, $7 whether the key
-# waits too, $8 new headers or null. Returns our ids.
-PUT_BACK = """
+# Releases rows, and holds the keys of those that wait for a retry. $1 consumer, $2 the member's token, $3 ids, $4
+# tokens, $5 next attempts, $6 see `requeued_mark_sql`, $7 whether the key waits too, $8 new headers or null. Returns
+# our ids.
+RELEASE_AND_HOLD = """
 with back as (
   update {schema}.message m set token = 0, lease_until = {returned}, attempt = u.attempt - 1,
     recovered = m.recovered % 100, headers = coalesce(u.headers, m.headers),
@@ -98,5 +103,7 @@ held as (
   insert into {schema}.held_key (consumer, key_hash, until)
   select $1::int, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
   on conflict (consumer, key_hash) do update set until = excluded.until)
-select array(select id from back)""".replace("{returned}", returned_sql("u.after", "now()"))
-OF_MEMBER = "m.token = u.token and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)"
+select array(select id from back)""".replace("{returned}", requeued_mark_sql("u.after", "now()"))
+IS_OWNED_BY_MEMBER = (
+    "m.token = u.token and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)"
+)

@@ -2,10 +2,11 @@
 
 Theory of operation
     A claim may wait for a connection, or the network may deliver it long after its process has given up. It then comes
-    before the renewals of all owners, and no grace can stop it. So a claim has a deadline by the server's clock, half a
-    term after it was made. After that, it fails if it meets an ended lease.
+    before the renewals of all owners, and no grace period can stop it. So a claim has a deadline by the server's clock,
+    half a lease term after it was made. After that, it fails if it meets an ended lease.
 
-    The deadline assumes that both clocks agree. If a quick claim fails, they do not, and the server is asked once.
+    The deadline assumes that both clocks agree. If a quick claim fails, they do not, and the server's time is queried
+    once.
 """
 
 from __future__ import annotations
@@ -18,33 +19,40 @@ import asyncpg
 from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-_LATE: Final = "streamfw: a claim came too late to take over leases"
+_TOO_LATE_TEXT: Final = "streamfw: a claim came too late to take over leases"
 
 
-def one_in_time(deadline: str) -> str:
-    """Return an expression that is 1, or fails after the `deadline`, a parameter."""
-    return f"(case when statement_timestamp() < to_timestamp({deadline}::float8) then '1' else '{_LATE}' end)::int"
+def one_unless_late_sql(deadline: str) -> str:
+    """Return an SQL expression that is 1, or fails after the `deadline`, a parameter.
+
+    It fails by casting `_TOO_LATE_TEXT` to an integer, so the error's message has that text.
+    """
+    return (
+        f"(case when statement_timestamp() < to_timestamp({deadline}::float8) then '1' else "
+        f"'{_TOO_LATE_TEXT}' end)::int"
+    )
 
 
 class ClaimDeadlines:
-    """Sends the claims of one source. `term`: seconds."""
+    """Sends the claims of one source, each with a deadline. `term` is the duration of a lease, in seconds."""
 
-    def __init__(self, role: DedicatedConnection, term: float) -> None:
-        self._role = role
+    def __init__(self, connection: DedicatedConnection, term: float) -> None:
+        self._connection = connection
         self._term = term
-        self.ahead = term / 2
+        self.deadline_offset = term / 2
         """Seconds from our wall clock to the deadline of a claim that is made now."""
 
     async def fetch(self, sql: str, *values: object) -> list[asyncpg.Record]:
         """Send a claim whose last parameter is its deadline. A late one returns nothing."""
-        sent = time.time()
+        sent_at = time.time()
         try:
-            return await self._role.fetch(sql, *values, sent + self.ahead)
+            return await self._connection.fetch(sql, *values, sent_at + self.deadline_offset)
         except BrokerError as error:
-            if _LATE not in str(error):
+            if _TOO_LATE_TEXT not in str(error):
                 raise
-        server_time: float = await self._role.value("select date_part('epoch', statement_timestamp())")
-        ahead = self.ahead
-        self.ahead = server_time - time.time() + self._term / 2
-        is_in_time = self.ahead > ahead and time.time() - sent < self._term / 2
+        server_time: float = await self._connection.value("select date_part('epoch', statement_timestamp())")
+        old_offset = self.deadline_offset
+        self.deadline_offset = server_time - time.time() + self._term / 2
+        # If the server's clock is ahead and the claim was quick, only the deadline was wrong.
+        is_in_time = self.deadline_offset > old_offset and time.time() - sent_at < self._term / 2
         return await self.fetch(sql, *values) if is_in_time else []

@@ -1,7 +1,7 @@
-"""Finds out whether other processes empty the same queue.
+"""Finds out whether other processes work off the same queue, which changes where claims start.
 
 Each process that finds a backlog takes a shared advisory lock. While another process has it, an exclusive lock is
-refused. The server releases the lock when the process ends. Behind a pooler of transactions, no source asks.
+refused. The server releases the lock when the process ends. Behind a pooler of transactions, no source checks.
 """
 
 from __future__ import annotations
@@ -15,35 +15,35 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .statements import Statements
 
-_PAUSE: Final = 1.0  # seconds between two looks
+_CHECK_INTERVAL_SECONDS: Final = 1.0
 
 
-class Neighbours:
-    """Asks on `role`, which has the lock."""
+class NeighbourCheck:
+    """The check of one source. The session of `connection` has the shared lock."""
 
-    def __init__(self, role: DedicatedConnection, sql: Statements) -> None:
-        self._role = role
+    def __init__(self, connection: DedicatedConnection, sql: Statements) -> None:
+        self._connection = connection
         self._sql = sql
         self._pid = 0  # of the session that has the lock
-        self._at = 0.0
-        self._consumer = 0
-        self.exist = False
-        """Whether other processes had the lock at the last look."""
+        self._next_check_at = 0.0
+        self._consumer = 0  # the group for which the lock was taken, or 0
+        self.has_neighbours = False
+        """Whether other processes had the lock at the last check."""
 
-    async def look(self, consumer: int) -> None:
-        """Ask again if the last answer is old. `consumer`: the group of the queue."""
-        if time.monotonic() < self._at:
+    async def check(self, consumer: int) -> None:
+        """Update `has_neighbours`, unless the last result is recent. `consumer` is the id of the queue's group."""
+        if time.monotonic() < self._next_check_at:
             return
-        self._at = time.monotonic() + _PAUSE
+        self._next_check_at = time.monotonic() + _CHECK_INTERVAL_SECONDS
         try:
-            self.exist, _, pid = await self._role.row(self._sql.neighbours, consumer, self._pid)
+            self.has_neighbours, _, pid = await self._connection.row(self._sql.neighbours, consumer, self._pid)
             self._pid = pid
             self._consumer = consumer
         except BrokerError:
-            self.exist = False  # the next claim has the same error
+            self.has_neighbours = False  # the next claim has the same error
 
-    async def leave(self) -> None:
-        """Release the lock, because the session goes on."""
+    async def unlock(self) -> None:
+        """Release the lock, because the session stays open."""
         if self._consumer:
             with suppress(BrokerError):
-                await self._role.fetch(self._sql.no_neighbour, self._consumer)
+                await self._connection.fetch(self._sql.unlock_neighbours, self._consumer)

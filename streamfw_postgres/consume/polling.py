@@ -1,9 +1,11 @@
-"""One statement looks at all idle queues of a process.
+"""Polls all idle queues of a process with one statement.
 
-The poller may report too many, because a source's own claim and tick decide; see `timing`.
+The poller may report too many, because a source's own claim and its own check of the queue (a *tick*) decide; see
+`timing`.
 
-In a burst of commits most are silent (``07_wakes.sql``), and polls take the place of notifications. They follow each
-other closely for as long as they find rows that nobody was told of.
+In a *burst* of commits, most are silent: they send no notification (``07_wakes.sql``). The server then sends the
+notification ``p=``, and polls take the place of the others. They follow each other closely for as long as they find
+*news*: rows that no notification has announced.
 """
 
 from __future__ import annotations
@@ -14,28 +16,28 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from streamfw.brokerkit.leases.rows import SHORTEST
+from streamfw.brokerkit.leases.rows import MIN_LEASE_SECONDS
 from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.sessions.shared import SharedConnection
 
-from .timing import BURST
+from .timing import BURST_SECONDS
 
-_FIRST_PAUSE = 0.004  # seconds until the first poll after ``p=``, for commits that were under way
-# Seconds between two polls for each process that divides the keys, at least: if they find much, and if they do not.
-_LEAST_PAUSE = 0.003
-_PAUSE_PER_MEMBER = 0.016
-_FLOWS = 0.5  # mean news of a poll, from which an empty one is followed by another
-STANDS_BY = -1  # leaves rows to the leader until they are a quarter of a poll old
+_FIRST_BURST_DELAY = 0.004  # seconds until the first poll after ``p=``, for commits that were under way
+# The shortest time between two polls while they find much, in seconds for each process that divides the keys.
+_BUSY_DELAY_PER_MEMBER = 0.003
+_QUIET_DELAY_PER_MEMBER = 0.016  # the same while they do not
+_MIN_NEWS_TO_CONTINUE = 0.5  # from this mean of news per poll on, an empty poll is followed by another
+STANDS_BY = -1  # in place of shards: leave rows to the leader until they are a quarter of a poll old
 
 # $1 consumers, $2 their shards, null or `STANDS_BY`, $3 whether they are known as paused, $4 seconds until the next
-# poll, $5 tokens of open rows. The last column: whether there is more to do than a claim. That includes a queue whose
-# dead rows take long, so that its source looks by itself.
+# poll, $5 tokens of in-flight rows. The last column: whether there is more to do than a claim. That includes a queue
+# whose dead rows take long, so that its source scans by itself.
 # The delete fails on a standby server. The subqueries hide the number of queues, so that the server keeps its plan.
-_POLL = f"""
+_POLL_SQL = f"""
 with writable as (delete from {{schema}}.message where false),
 looked as materialized (
   select u.n, u.paused as known, clock_timestamp() as began,
@@ -58,8 +60,8 @@ select * from (
 where ready or more"""
 
 
-class Poll(NamedTuple):
-    """A queue to look at. `paused`: as far as its source knows. With `shards`, rows of `open_tokens` do not count."""
+class PollRequest(NamedTuple):
+    """A queue to poll. `paused` is as far as its source knows. With `shards`, rows of `open_tokens` do not count."""
 
     consumer: int
     shards: int | None
@@ -67,90 +69,97 @@ class Poll(NamedTuple):
     open_tokens: Sequence[int] = ()
 
 
-class Polled(Protocol):
+class PolledSource(Protocol):
     """A source, as the poller sees it."""
 
-    def to_poll(self, is_extra: bool) -> Poll | None:
-        """Return its queue, or None if it looks by itself. `is_extra`: by `soon`."""
+    def poll_request(self, is_extra: bool) -> PollRequest | None:
+        """Return its queue, or None if it checks that by itself.
 
-    def waited(self, sent: float, answered: bool) -> None:
-        """Note a poll that has failed or was slow, before `polled`."""
+        `is_extra`: the poll was requested by `Poller.poll_soon`.
+        """
 
-    def polled(self, ready: bool, needs_tick: bool, sent: float) -> bool:
-        """Note a finding of the poll that was `sent` at this monotonic time. `ready`: there are rows to claim. Return
-        whether the rows are news, and one claim is all that they cost."""
+    def record_shared_request(self, sent_at: float, got_reply: bool) -> None:
+        """Record a poll that has failed or was slow, before `on_poll_result`."""
+
+    def on_poll_result(self, has_ready_rows: bool, needs_tick: bool, sent_at: float) -> bool:
+        """Record a finding of the poll that was sent at the monotonic time `sent_at`.
+
+        Return whether the rows are news, and one claim is all that they cost.
+        """
 
 
 class BurstTimer:
-    """Calls `look` after ``p=``, and again after pauses that grow to `poll`, because silent commits may end later."""
+    """Calls `callback` after ``p=``, and again after delays that grow to `max_delay` seconds, because silent commits
+    may end later.
+    """
 
-    def __init__(self, look: Callable[[], None], poll: float) -> None:
-        self._look = look
-        self._poll = poll
+    def __init__(self, callback: Callable[[], None], max_delay: float) -> None:
+        self._callback = callback
+        self._max_delay = max_delay
         self._members = 1.0
         self._timer: asyncio.TimerHandle | None = None
-        self._is_due = False
+        self._first_call_is_pending = False
 
-    def begin(self, members: float = 1.0) -> None:
-        """Restart with the shortest pause, unless that one is running. Pauses grow with the number of `members`."""
-        if not self._is_due:
+    def restart(self, members: float = 1.0) -> None:
+        """Restart with the shortest delay, unless that one is running. Delays grow with the number of `members`."""
+        if not self._first_call_is_pending:
             self._members = members
-            self._look_in(members * _FIRST_PAUSE)
-            self._is_due = True
+            self._schedule(members * _FIRST_BURST_DELAY)
+            self._first_call_is_pending = True
 
-    def soon(self, members: float) -> None:
-        """Restart with the second shortest pause, unless a look is due sooner."""
-        pause = 4 * members * _FIRST_PAUSE
-        if self._timer is None or self._timer.when() > asyncio.get_running_loop().time() + pause:
-            self._look_in(pause)
+    def call_soon(self, members: float) -> None:
+        """Restart with the second shortest delay, unless a call is due sooner."""
+        delay = 4 * members * _FIRST_BURST_DELAY
+        if self._timer is None or self._timer.when() > asyncio.get_running_loop().time() + delay:
+            self._schedule(delay)
 
-    def _look_in(self, pause: float) -> None:
+    def _schedule(self, delay: float) -> None:
         self.stop()
-        self._timer = asyncio.get_running_loop().call_later(pause, self._again, pause)
+        self._timer = asyncio.get_running_loop().call_later(delay, self._fire, delay)
 
-    def _again(self, pause: float) -> None:
+    def _fire(self, delay: float) -> None:
         self.stop()
-        self._look()
-        if pause < self._poll:
-            self._look_in(pause * (4 if pause < BURST * self._members else 2))
+        self._callback()
+        if delay < self._max_delay:
+            self._schedule(delay * (4 if delay < BURST_SECONDS * self._members else 2))
 
     def stop(self) -> None:
-        """Look no more."""
-        self._is_due = False
+        """Cancel the next call."""
+        self._first_call_is_pending = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
 class Poller:
-    """Polls about every `poll` seconds. `next_at`: when the next time is, by the loop's clock."""
+    """Polls the idle sources of one connection about every `poll` seconds, and more often in a burst."""
 
     def __init__(self, connection: SharedConnection, schema: str, poll: float, owner: Supervisor) -> None:
         self._connection = connection
-        self._sql = placed(_POLL, schema)
+        self._sql = with_schema(_POLL_SQL, schema)
         self.poll = poll
-        self._sources: set[Polled] = set()
+        self._sources: set[PolledSource] = set()  # all open sources; each says at a poll whether it takes part
         self._signal = Signal()
-        self._wants_extra = False
-        self._burst_timer = BurstTimer(self._look_for_silent, poll)
-        self._took_before = 0.0
-        self._news = 0.0  # the mean number of queues in which a poll has found news
+        self._wants_extra = False  # `poll_soon` has requested a poll
+        self._burst_timer = BurstTimer(self._poll_for_silent_commits, poll)
+        self._previous_duration = 0.0  # seconds of the poll before the last
+        self._mean_news = 0.0  # the mean number of queues in which a poll has found news
         self.members = 1.0
         """How many processes divide the keys."""
         self._tasks = owner.child()
-        self.next_at = 0.0
-        self.burst_at = 0.0
+        self.next_at = 0.0  # when the next regular poll is, by the loop's clock
+        self.burst_at = 0.0  # monotonic time of the latest sign of a burst
 
-    def add(self, source: Polled) -> None:
+    def add(self, source: PolledSource) -> None:
         """Poll for a source whenever it is idle."""
         self._sources.add(source)
-        self._tasks.repeat("polling", self._polling)
+        self._tasks.repeat("polling", self._wait_and_poll)
 
-    def discard(self, source: Polled) -> None:
+    def discard(self, source: PolledSource) -> None:
         """Forget a source."""
         self._sources.discard(source)
 
-    def soon(self) -> None:
+    def poll_soon(self) -> None:
         """Poll for all sources that wait for messages, as soon as that takes at most a fifth of the time, or half
         while polls find much. Processes that divide the keys also divide that time."""
         # A source that becomes busy before that poll is left out of it, and ticks by `next_at` instead.
@@ -158,71 +167,75 @@ class Poller:
         self.next_at = 0.0
         self._signal.set()
 
-    def burst_began(self) -> None:
+    def start_burst(self) -> None:
         """Poll for a burst of commits. For a while, sources let their rows gather between two claims."""
-        self._burst_timer.begin(self.members)
+        self._burst_timer.restart(self.members)
 
-    def again(self) -> None:
+    def poll_again(self) -> None:
         """Poll once more after a short while."""
-        self._burst_timer.soon(self.members)
+        self._burst_timer.call_soon(self.members)
 
-    def _look_for_silent(self) -> None:
+    def _poll_for_silent_commits(self) -> None:
         self.burst_at = time.monotonic()
-        self.soon()
+        self.poll_soon()
 
     @property
     def finds_much(self) -> bool:
         """True while polls bring the messages instead of notifications."""
-        return self._news >= 1 and self.in_burst
+        return self._mean_news >= 1 and self.in_burst
 
     @property
     def in_burst(self) -> bool:
-        """True for `BURST` seconds after `burst_at`."""
-        return time.monotonic() < self.burst_at + BURST
+        """True for `BURST_SECONDS` seconds after `burst_at`."""
+        return time.monotonic() < self.burst_at + BURST_SECONDS
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop polling."""
         self._burst_timer.stop()
         await self._tasks.close()
 
-    async def _polling(self) -> None:
+    async def _wait_and_poll(self) -> None:
         loop = asyncio.get_running_loop()
         if not self._wants_extra:
             self.next_at = loop.time() + self.poll * random.uniform(1.0, 1.3)
-        await asyncio.sleep(min(self.poll, self._pause()))
+        await asyncio.sleep(min(self.poll, self._min_delay()))
         if not self._wants_extra:
             await self._signal.wait_for(self.next_at - loop.time())
         await self._poll()
 
-    def _pause(self) -> float:
-        took = min(self._connection.took, self._took_before)  # a single slow poll says little
-        self._took_before = self._connection.took
-        if self._news >= 1:
-            return max(_LEAST_PAUSE * self.members - 0.001, took * self.members)  # a timer may be 1 ms late
-        return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * took * self.members)
+    def _min_delay(self) -> float:
+        """Return the seconds that must pass before the next poll, so that polls take a limited share of the time."""
+        duration = min(self._connection.last_duration, self._previous_duration)  # a single slow poll says little
+        self._previous_duration = self._connection.last_duration
+        if self._mean_news >= 1:
+            # A timer may be 1 ms late.
+            return max(_BUSY_DELAY_PER_MEMBER * self.members - 0.001, duration * self.members)
+        return max(_QUIET_DELAY_PER_MEMBER * (self.members - 1), 4 * duration * self.members)
 
     async def _poll(self) -> None:
+        """Poll the queues of all sources that want it, and pass each finding to its source."""
         is_extra = self._wants_extra
         self._wants_extra = False
-        queues = {source: queue for source in self._sources if (queue := source.to_poll(is_extra))}
+        queues = {source: queue for source in self._sources if (queue := source.poll_request(is_extra))}
         if not (sources := list(queues)):
             return
         *columns, open_tokens = zip(*queues.values(), strict=True)
-        owned = [(shards or ALL_SHARDS).bit_count() for shards in columns[1] if shards != STANDS_BY]
-        self.members = ALL_SHARDS.bit_count() / max(owned) if owned else 1.0
-        sent = time.monotonic()
-        tokens = [token for some in open_tokens for token in some]
+        shard_counts = [(shards or ALL_SHARDS).bit_count() for shards in columns[1] if shards != STANDS_BY]
+        # Shards are divided evenly, so our share says how many processes there are.
+        self.members = ALL_SHARDS.bit_count() / max(shard_counts) if shard_counts else 1.0
+        sent_at = time.monotonic()
+        tokens = [token for source_tokens in open_tokens for token in source_tokens]
         try:
             rows = await self._connection.fetch(self._sql, *columns, 1.3 * self.poll, tokens)
         except BrokerError:  # their own ticks report it
             for source in sources:
-                source.waited(sent, answered=False)
-                source.polled(ready=False, needs_tick=True, sent=sent)
+                source.record_shared_request(sent_at, got_reply=False)
+                source.on_poll_result(has_ready_rows=False, needs_tick=True, sent_at=sent_at)
             return
-        if time.monotonic() - sent > SHORTEST / 2:
+        if time.monotonic() - sent_at > MIN_LEASE_SECONDS / 2:
             for source in sources:
-                source.waited(sent, answered=True)
-        news = sum([sources[place].polled(ready, needs_tick, sent) for place, ready, needs_tick in rows])
-        self._news = 0.75 * self._news + 0.25 * news
-        if self.in_burst and (news or self._news >= _FLOWS):
-            self._look_for_silent()
+                source.record_shared_request(sent_at, got_reply=True)
+        news = sum([sources[index].on_poll_result(ready, needs_tick, sent_at) for index, ready, needs_tick in rows])
+        self._mean_news = 0.75 * self._mean_news + 0.25 * news
+        if self.in_burst and (news or self._mean_news >= _MIN_NEWS_TO_CONTINUE):
+            self._poll_for_silent_commits()

@@ -1,7 +1,11 @@
-"""Source for a queue table, the base of all forms.
+"""`QueueSource`: the source for a queue of the standard table, and the base of all three forms of claims.
 
-`timing` decides when it claims. It has no sessions of its own: claims and settlements each take a shared one, and
-`upkeep` renews.
+It joins the parts of this package to the core's `TableSource`. `timing` decides when it claims, and explains *ticks*
+and *polls*, the regular checks of a queue. With an order or a limit by key, `shards` divides the keys among the
+processes. A `consumer` is the id of the group's row in the table ``consumer``.
+
+The source has no sessions of its own: claims and settlements each borrow a shared one, and `SourceMaintenance` renews
+the leases.
 """
 
 from __future__ import annotations
@@ -17,17 +21,17 @@ from typing import cast
 from streamfw.broker import Delivery, Health, Settlement, Subscription, UnitOfWork, Waiting
 from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.rows import RowId
-from streamfw.brokerkit.leases.source import CLOSING, TableSource
-from streamfw.brokerkit.leases.table import Table
+from streamfw.brokerkit.leases.source import CLOSE_TIMEOUT_SECONDS, TableSource
+from streamfw.brokerkit.leases.table import TableStatements
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import RELEASE
-from streamfw.util.program import program
-from streamfw_postgres.history.tables import KEEP_SQL
+from streamfw.util.program import program_name
+from streamfw_postgres.history.tables import KEEP_HISTORY_SQL
 from streamfw_postgres.queue import OutboxQueue, Queue, history_of
 from streamfw_postgres.schema.fair import FIRST_TURN
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.members import ALL_SHARDS
 from streamfw_postgres.sessions.pool import HandlerPool
 from streamfw_postgres.sessions.shared import SharedConnection
@@ -36,24 +40,24 @@ from .claiming import Claimer
 from .deliveries import PostgresDelivery
 from .depth import DepthGauge
 from .due import DueMessages
-from .host import Host, PublishesInTransaction
+from .host import PublishesInTransaction, SourceHost
 from .keyed_claims import KeyedClaims
-from .keyed_starts import KeyedStarts
-from .neighbours import Neighbours
-from .polling import STANDS_BY, Poll
-from .range_starts import RangeStarts
+from .keyed_starts import KeyedCursors
+from .neighbours import NeighbourCheck
+from .polling import STANDS_BY, PollRequest
+from .range_starts import ClaimCursors
 from .settling import LOCK_TIMEOUT, MessageTable
-from .shards import Shards
+from .shards import ShardMembership
 from .statements import Statements
-from .ticks import Ticks
-from .timing import ClaimTiming
+from .ticks import QueueScanner
+from .timing import QueueTiming
 from .transaction import HandlerTransaction, QueueFacts
 
 log = logging.getLogger("streamfw.postgres")
-# Seconds that giving turns to a backlog may take.
-_MAKING_FAIR = 3600.0
-# Seconds between two notes that this group is read. If it was removed meanwhile, it is registered again.
-_SEEN = 60.0
+# Seconds that it may take to give each message of a backlog its turn in a fair queue.
+_MAKE_FAIR_TIMEOUT_SECONDS = 3600.0
+# Seconds between two records that this group is read. If it was removed meanwhile, it is registered again.
+_SEEN_INTERVAL_SECONDS = 60.0
 
 
 class QueueSource(TableSource[PostgresDelivery]):
@@ -61,13 +65,18 @@ class QueueSource(TableSource[PostgresDelivery]):
 
     knows_backlog = True
     _claimer: Claimer
-    _timing: ClaimTiming
+    _timing: QueueTiming
     _messages: MessageTable
     _claimer_type = Claimer
-    _orders_by_shards = True
+    _orders_by_shards = True  # with False, the form keeps the order by its own means
 
     def __init__(
-        self, connection: Host, subscription: Subscription, consumer: int, lease: float, sql: Statements | None = None
+        self,
+        connection: SourceHost,
+        subscription: Subscription,
+        consumer: int,
+        lease: float,
+        sql: Statements | None = None,
     ) -> None:
         self.subscription = subscription
         self._connection = connection
@@ -75,58 +84,75 @@ class QueueSource(TableSource[PostgresDelivery]):
         settings = connection.settings
         history = history_of(subscription)
         self._history = history
-        plain = connection.statements
-        sql = sql or (plain if history is None else Statements(settings.schema, history))
+        default_sql = connection.statements
+        sql = sql or (default_sql if history is None else Statements(settings.schema, history))
         self._sql = sql
         self._facts = QueueFacts(settings.schema, history, sql, self._fence)
-        self._settles = SharedConnection(f"settling for {name!r}", connection.sessions, patience=LOCK_TIMEOUT)
-        self._claims = connection.shared(f"claiming from {name!r}")
-        upkeep = connection.upkeep
-        self._upkeep = upkeep
+        self._settle_connection = SharedConnection(
+            f"settling for {name!r}", connection.sessions, lock_wait=LOCK_TIMEOUT
+        )
+        self._claim_connection = connection.shared(f"claiming from {name!r}")
+        maintenance = connection.upkeep
+        self._maintenance = maintenance
         permits = subscription.permits
-        ordered = subscription.ordered_by is not None and self._orders_by_shards
-        self._keyed = ordered or (permits is not None and permits.by_key)
-        self._range_starts = KeyedStarts() if self._keyed else RangeStarts()
-        self._neighbours = Neighbours(upkeep.role, sql)
+        orders_by_shards = subscription.ordered_by is not None and self._orders_by_shards
+        # Each key belongs to one process.
+        self._owns_keys = orders_by_shards or (permits is not None and permits.by_key)
+        self._cursors = KeyedCursors() if self._owns_keys else ClaimCursors()
+        self._neighbours = NeighbourCheck(maintenance.connection, sql)
         table = self._new_table(lease)
         super().__init__(connection, subscription, table, lease, settings.poll)
-        parts = table, self.out, self._outcomes, subscription, lease, settings.max_body
-        self._claimer = self._claimer_type(self._claims, sql, self._range_starts, *parts)
+        claimer_args = table, self.in_flight, self._outcomes, subscription, lease, settings.max_body
+        self._claimer = self._claimer_type(self._claim_connection, sql, self._cursors, *claimer_args)
         self._claimer.consumer = consumer
-        self._shards = self._new_shards(consumer, lease) if ordered or permits is not None else None
-        if self._shards is not None and isinstance(self._range_starts, KeyedStarts):
-            self._claimer.keyed = KeyedClaims(self._claims, sql, self.out, self._range_starts, self._shards)
-        self._stores_pauses = subscription.ordered_by is not None
-        by_key = self._keyed or subscription.ordered_by is not None
-        self._due = DueMessages(connection, self._place, by_key, advisory=not sql.leased)
-        self._depth = DepthGauge(upkeep, self._chores)
+        # None unless processes share the keys or the permits of a limit.
+        self._shards = self._new_shards(consumer, lease) if orders_by_shards or permits is not None else None
+        if self._shards is not None and isinstance(self._cursors, KeyedCursors):
+            self._claimer.keyed_claims = KeyedClaims(
+                self._claim_connection, sql, self.in_flight, self._cursors, self._shards
+            )
+        self._stores_delays = subscription.ordered_by is not None
+        by_key = self._owns_keys or subscription.ordered_by is not None
+        self._due_reader = DueMessages(connection, self._consumer_and_shards, by_key, advisory=not sql.uses_leases)
+        self._depth = DepthGauge(maintenance, self._background_tasks)
         self._depth.consumer = consumer
         clock = asyncio.get_running_loop().time
         is_relay = isinstance(subscription.source, OutboxQueue)
-        self._timing = ClaimTiming(connection.poller, clock, self._timing_changed, is_relay)
-        self._ticks = Ticks(self._claimer, self._timing, self._poll, connection.looking, self._signal.set, self._chores)
-        self._seen_at = upkeep.next(clock(), _SEEN)
+        self._timing = QueueTiming(connection.poller, clock, self._timing_changed, is_relay)
+        self._scanner = QueueScanner(
+            self._claimer,
+            self._timing,
+            self._poll_seconds,
+            connection.lookup_trouble,
+            self._wakeup.set,
+            self._background_tasks,
+        )
+        # By the loop's clock; see `_record_seen`.
+        self._record_seen_at = maintenance.next_aligned_time(clock(), _SEEN_INTERVAL_SECONDS)
 
-    def _new_table(self, lease: float) -> Table[PostgresDelivery]:
-        self._messages = MessageTable(self._settles, self._claims, self._upkeep, self._sql, self.subscription, lease)
+    def _new_table(self, lease: float) -> TableStatements[PostgresDelivery]:
+        """Return the table through which rows are renewed and settled. Other forms override this."""
+        self._messages = MessageTable(
+            self._settle_connection, self._claim_connection, self._maintenance, self._sql, self.subscription, lease
+        )
         return self._messages
 
-    def _new_shards(self, consumer: int, lease: float) -> Shards:
-        return Shards(
-            self._settles,
-            self._upkeep,
+    def _new_shards(self, consumer: int, lease: float) -> ShardMembership:
+        return ShardMembership(
+            self._settle_connection,
+            self._maintenance,
             self._sql,
-            self.out,
+            self.in_flight,
             consumer,
             lease,
-            self._poll,
-            keyed=self._keyed,
-            address=self._connection.address if self._keyed else 0,
+            self._poll_seconds,
+            owns_keys=self._owns_keys,
+            address=self._connection.address if self._owns_keys else 0,
             permits=self.subscription.permits,
-            gained=self._gained_keys,
-            lost=self._lost_keys,
-            give_back=self._give_back_unbegun,
-            tell=lambda: self._connection.available(self.name),
+            on_gained=self._on_shards_gained,
+            on_lost=self._on_shards_lost,
+            release_rows=self._release_unstarted,
+            notify_members=lambda: self._connection.notify_available(self.name),
         )
 
     @property
@@ -137,146 +163,162 @@ class QueueSource(TableSource[PostgresDelivery]):
     @property
     def sent(self) -> int:
         """The number of statements sent on its connections."""
-        return self._claims.statements + self._settles.statements
+        return self._claim_connection.statements + self._settle_connection.statements
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start renewing. Called once by `Connection.open`."""
-        await self._set_fair()
-        await super().begin()
+        await self._store_fairness()
+        await super().start()
         self._depth.start()
         self._connection.poller.add(self)
         if self._shards is not None:
-            self._shards.start(self._chores)
+            self._shards.start(self._background_tasks)
 
     # ------------------------------------------------------------------ fetch
 
     async def _may_claim(self) -> bool:
-        if (pause := self._timing.spaced_until - time.monotonic()) > 0.001:
-            await asyncio.sleep(pause)
+        """Return whether to claim now.
+
+        Otherwise, first wait until that may have changed. Sends a tick if one is due.
+        """
+        if (delay := self._timing.no_claim_before - time.monotonic()) > 0.001:
+            await asyncio.sleep(delay)
             return False
-        if self._shards is not None and not self._shards.ready:
-            await self._note_seen()  # a group that was removed has no shards to gain
-            if not self._shards.ready:
-                await self._idle(self._seen_at)  # until it gains some
+        if self._shards is not None and not self._shards.may_claim:
+            await self._record_seen()  # a group that was removed has no shards to gain
+            if not self._shards.may_claim:
+                await self._wait_for_wakeup(self._record_seen_at)  # until it gains some
             return False
-        await self._end_what_was_lost()  # by the current member, whose token is checked
-        await self._note_seen()
-        if await self._ticks.send_if_due():
-            self._range_starts.short()
-            await self._found_nothing()
+        await self._clean_up_lost_rows()  # by the current member, whose token is checked
+        await self._record_seen()
+        if await self._scanner.tick_if_due():
+            self._cursors.record_empty_claim()
+            await self._on_queue_empty()
         if not self._timing.claim_is_due:
-            if self._outcomes.late or self._lost_rows.maybe_at_work:
-                self._timing.needs_ticks()
-            await self._idle(min(self._timing.tick_at, self._seen_at))
+            if self._outcomes.late_successes or self._lost_rows.maybe_running:
+                self._timing.stop_idling()
+            await self._wait_for_wakeup(min(self._timing.tick_at, self._record_seen_at))
             return False
-        if self._range_starts.full and self._shards is None and not self._connection.pooled:
-            await self._neighbours.look(self._claimer.consumer)
-            self._range_starts.shared = self._neighbours.exist
+        if self._cursors.last_was_full and self._shards is None and not self._connection.pooled:
+            await self._neighbours.check(self._claimer.consumer)
+            self._cursors.has_neighbours = self._neighbours.has_neighbours
         return True
 
     async def _after_claim(self, claimed: Claimed[PostgresDelivery]) -> None:
-        rows = len(claimed.deliveries)
-        starts = self._range_starts
-        if self._timing.plan_next_claim(rows, starts.full, starts.passed, self._connection.is_notified):
-            if self._claimer.turn != FIRST_TURN:  # the tick tells it to the publishers
-                self._timing.needs_ticks()
-            await self._found_nothing()
+        """Plan the next claim."""
+        row_count = len(claimed.deliveries)
+        cursors = self._cursors
+        if self._timing.plan_next_claim(
+            row_count, cursors.last_was_full, cursors.may_have_skipped_rows, self._connection.is_notified
+        ):
+            if self._claimer.last_turn != FIRST_TURN:  # the tick stores it for the publishers
+                self._timing.stop_idling()
+            await self._on_queue_empty()
 
-    def _free(self, priority: int, row_id: RowId) -> None:
-        self._range_starts.lower(priority, cast(int, row_id))
+    def _on_row_free(self, priority: int, row_id: RowId) -> None:
+        """Move the cursor back before a row that is available again."""
+        self._cursors.rewind_to(priority, cast(int, row_id))
 
-    async def _found_nothing(self) -> None:
-        """Release what was kept for the next claim."""
+    async def _on_queue_empty(self) -> None:
+        """Release what was kept for the next claim. Forms that keep something override this."""
 
-    def to_poll(self, is_extra: bool) -> Poll | None:
-        """See `Polled.to_poll`."""
-        if not self._timing.joins_poll(is_extra, self._can_batch, self._ticks.scans_quickly):
+    def poll_request(self, is_extra: bool) -> PollRequest | None:
+        """See `PolledSource.poll_request`."""
+        if not self._timing.joins_poll(is_extra, self._can_batch, self._scanner.scans_quickly):
             return None
         consumer = self._claimer.consumer
         paused = self._timing.is_paused
-        if self._keyed and self._shards is not None:
+        if self._owns_keys and self._shards is not None:
             shards = self._shards.claimable
-            return Poll(consumer, shards, paused, self.out.tokens()) if shards else None
-        stands_by = self.candidate is not None and self in self.candidate.asleep
-        return Poll(consumer, STANDS_BY if stands_by else None, paused)
+            return PollRequest(consumer, shards, paused, self.in_flight.tokens()) if shards else None
+        is_standby = self.candidate is not None and self in self.candidate.standby_sources
+        return PollRequest(consumer, STANDS_BY if is_standby else None, paused)
 
     @property
     def _can_batch(self) -> bool:
         """Whether its next claim could share a statement with other queues."""
         return False
 
-    def polled(self, ready: bool, needs_tick: bool, sent: float) -> bool:
-        """See `Polled.polled`."""
-        if ready and self.candidate is not None and self.candidate.stands_by:
+    def on_poll_result(self, has_ready_rows: bool, needs_tick: bool, sent_at: float) -> bool:
+        """See `PolledSource.on_poll_result`."""
+        if has_ready_rows and self.candidate is not None and self.candidate.is_standby:
             self.candidate.changed.set()  # the leader may be gone
-        return self._timing.polled(ready, needs_tick, sent, self._can_batch, self.isolation.claiming)
+        return self._timing.on_poll_result(
+            has_ready_rows, needs_tick, sent_at, self._can_batch, self.isolation.is_claiming
+        )
 
-    async def _note_seen(self) -> None:
-        """Note once per minute that this group is read. If somebody has removed it, register it again."""
+    async def _record_seen(self) -> None:
+        """Record once per minute that this group is read. If it was removed meanwhile, register it again."""
         now = asyncio.get_running_loop().time()
-        if now < self._seen_at:
+        if now < self._record_seen_at:
             return
-        self._seen_at = self._upkeep.next(now, _SEEN)
-        if not await self._upkeep.seen(self._claimer.consumer, self.subscription.group):
+        self._record_seen_at = self._maintenance.next_aligned_time(now, _SEEN_INTERVAL_SECONDS)
+        if not await self._maintenance.record_seen(self._claimer.consumer, self.subscription.group):
             log.warning("%r was forgotten while it runs, and is registered again", self.subscription)
             await self._register()
         if self._history is not None:
-            await self._claims.fetch(placed(KEEP_SQL, self._connection.settings.schema), self._history.days)
+            await self._claim_connection.fetch(
+                with_schema(KEEP_HISTORY_SQL, self._connection.settings.schema), self._history.days
+            )
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """See `TableSource.wake`."""
+        """Claim after `after` seconds. With `rescan`, also check whether the shares of the processes have changed."""
         if rescan and self._shards is not None:
-            self._shards.look()
+            self._shards.renew_soon()
         self._timing.woken(after, rescan)
 
     # ----------------------------------------------------------------- shards
 
-    def _gained_keys(self) -> None:
+    def _on_shards_gained(self) -> None:
         """Claim from the new shards, from the beginning of the queue."""
         assert self._shards is not None
-        if self._shards.keyed:
+        if self._shards.owns_keys:
             self._messages.member = self._messages.holder = self._shards.member
-            self._range_starts.clear()
-        self._timing.started_over()
+            self._cursors.clear()
+        self._timing.start_over()
 
     def leave_share(self, seconds: float) -> None:
-        """Leave its keys and permits to the other processes for some time, because its handlers cannot begin."""
+        """Leave its keys and permits to the other processes for some time, because its handlers cannot start."""
         if self._shards is not None:
-            self._shards.stay_away(seconds)
+            self._shards.leave_temporarily(seconds)
 
-    def _lost_keys(self) -> None:
-        if not self._keyed:
+    def _on_shards_lost(self) -> None:
+        """Treat all in-flight rows as lost, because other processes have their keys now."""
+        if not self._owns_keys:
             return  # only permits are lost, and the leases are still ours
         log.warning("%r: other processes have its keys now; what is out is lost", self.subscription)
-        self.lost(self.out.lose(list(self.out.rows.values())))
+        self.drop_lost(self.in_flight.lose(list(self.in_flight.rows.values())))
 
-    async def _give_back_unbegun(self, ids: set[int]) -> None:
-        """Give back those of these rows that do not run, so that other processes can have them."""
+    async def _release_unstarted(self, ids: set[int]) -> None:
+        """Release those of these rows whose handlers do not run, so that other processes can have them."""
 
-        def wanted(delivery: Delivery) -> bool:
+        def is_selected(delivery: Delivery) -> bool:
             return cast(PostgresDelivery, delivery).id in ids
 
-        if self._keyed:
-            self.put_back([*self.pump.take_waiting(wanted), *map(Waiting, self.pump.take_back(wanted))])
-            await self._store_put_back()
-        elif taken := self.pump.take_back(wanted):
-            await self.settle([Settlement(delivery, RELEASE) for delivery in taken])
+        if self._owns_keys:
+            self.requeue([*self.pump.take_waiting(is_selected), *map(Waiting, self.pump.take_back(is_selected))])
+            await self._flush_requeued()
+        elif unstarted := self.pump.take_back(is_selected):
+            await self.settle([Settlement(delivery, RELEASE) for delivery in unstarted])
 
-    def _lose_what_lapsed(self) -> None:
-        """With keys, the shards count instead of the leases, because no other process claims from them, and a row that
-        was lost alone would be overtaken."""
+    def _check_leases(self) -> None:
+        """Treat the rows whose lease or shards have expired as lost.
+
+        With keys, the shards count instead of the leases, because no other process claims from them, and a row that was
+        lost alone would be overtaken.
+        """
         self._renewer.warn_if_late(self.subscription)
-        if (shards := self._shards) is not None and shards.until < time.monotonic():
-            shards.lose()
-            self._lost_keys()
-        self._renewer.lose_lapsed(self.pump, not self._keyed, math.inf if shards is None else shards.until)
+        if (shards := self._shards) is not None and shards.valid_until < time.monotonic():
+            shards.lose_all()
+            self._on_shards_lost()
+        self._renewer.lose_expired(self.pump, not self._owns_keys, math.inf if shards is None else shards.valid_until)
 
     # ---------------------------------------------------------------- settle
 
     def _after_settling(self) -> None:
         """Also check whether a hot key has so few messages left that its next ones can be claimed."""
         super()._after_settling()
-        if self._claimer.keyed is not None and self._claimer.keyed.cooled:
+        if self._claimer.keyed_claims is not None and self._claimer.keyed_claims.has_cooled_key:
             self.wake()
 
     def transaction_publisher(self) -> PublishesInTransaction:
@@ -284,7 +326,10 @@ class QueueSource(TableSource[PostgresDelivery]):
         return self._connection.transaction_publisher()
 
     def _fence(self) -> tuple[int, ...]:
-        """See `QueueFacts.fence`."""
+        """Return the consumer and the token of this member, which each settlement checks.
+
+        Empty without shards of keys.
+        """
         return self._messages.member or ()
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
@@ -293,7 +338,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         rows = cast("Sequence[PostgresDelivery]", deliveries)
         return HandlerTransaction(self, self._facts, self.pool, self.transaction_publisher(), rows)
 
-    # ------------------------------------------------------------------ end
+    # ---------------------------------------------------------------- close
 
     async def close(self) -> None:
         """See `Source.close`."""
@@ -309,41 +354,45 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._connection.poller.discard(self)
         await super()._stop_tasks()
 
-    async def _give_back(self) -> None:
-        await super()._give_back()
+    async def _release_all(self) -> None:
+        """Also give up the shards and the lock of the neighbours."""
+        await super()._release_all()
         if self._shards is not None:
-            await self._shards.leave(timeout=CLOSING / 2)
-            self._connection.available(self.name)
-        await self._neighbours.leave()
+            await self._shards.leave(timeout=CLOSE_TIMEOUT_SECONDS / 2)
+            self._connection.notify_available(self.name)
+        await self._neighbours.unlock()
 
     async def _disconnect(self) -> None:
-        await asyncio.gather(self._claims.close(), self._settles.close())
+        await asyncio.gather(self._claim_connection.close(), self._settle_connection.close())
 
     async def _register(self) -> None:
         """Register the group again, which may have another id now."""
         name = self.subscription.name
         group = self.subscription.group
-        consumer = await self._claims.value(self._sql.register_group, name, group)
+        consumer = await self._claim_connection.value(self._sql.register_group, name, group)
         self._claimer.consumer = consumer
         self._depth.consumer = consumer
         if self.forgot is not None and is_broadcast(name):
             self.forgot(BrokerUnavailable("its group had to be registered again"))
-        await self._set_fair()
+        await self._store_fairness()
         if self._shards is not None:
             self._shards.consumer = consumer
-            self._shards.look()
-        self._range_starts.clear()
-        self._timing.started_over()
+            self._shards.renew_soon()
+        self._cursors.clear()
+        self._timing.start_over()
 
-    async def _set_fair(self) -> None:
-        """Tell publishers whether messages without a priority get a turn."""
+    async def _store_fairness(self) -> None:
+        """Store for the publishers whether the queue is fair.
+
+        If it becomes fair, give its waiting messages their turns.
+        """
         source = self.subscription.source
-        fair = isinstance(source, Queue) and source.fair
-        if fair and self._claimer.keyed is not None:
-            self._claimer.keyed.has_turns = True
-        if await self._claims.value(self._sql.usual_priority, self._claimer.consumer, fair):
-            patient = self._connection.shared(f"making {self.name!r} fair", _MAKING_FAIR)
-            await patient.fetch(self._sql.make_fair, self._claimer.consumer)
+        is_fair = isinstance(source, Queue) and source.fair
+        if is_fair and self._claimer.keyed_claims is not None:
+            self._claimer.keyed_claims.has_turns = True
+        if await self._claim_connection.value(self._sql.usual_priority, self._claimer.consumer, is_fair):
+            slow_connection = self._connection.shared(f"making {self.name!r} fair", _MAKE_FAIR_TIMEOUT_SECONDS)
+            await slow_connection.fetch(self._sql.make_fair, self._claimer.consumer)
 
     def gauges(self) -> Mapping[str, float]:
         """See `Source.gauges`. The depth is at most a few seconds old, and missing at first."""
@@ -353,20 +402,20 @@ class QueueSource(TableSource[PostgresDelivery]):
         """See `Source.health`."""
         if not (health := super().health()).ok:
             return health
-        if self._shards is not None and (sharing := self._shards.trouble).text:
-            return Health(False, sharing.text, sharing.state)
-        if self._shards is not None and not self._shards.ready:
+        if self._shards is not None and (trouble := self._shards.trouble).text:
+            return Health(False, trouble.text, trouble.state)
+        if self._shards is not None and not self._shards.may_claim:
             reason = "standing by: other processes have all keys of this subscription, or its whole limit"
             return Health(True, reason, "standby")
         if self._timing.is_paused:
-            return Health(True, f"paused in the database, until `{program()} resume`", "paused")
+            return Health(True, f"paused in the database, until `{program_name()} resume`", "paused")
         return Health(True)
 
     @property
     def _must_wait(self) -> bool:
-        return super()._must_wait or (self._shards is not None and not self._shards.ready)
+        return super()._must_wait or (self._shards is not None and not self._shards.may_claim)
 
-    def _place(self) -> tuple[int, int]:
+    def _consumer_and_shards(self) -> tuple[int, int]:
         """Return the id of the group, and the shards that this process may claim from."""
-        shards = self._shards.claimable if self._keyed and self._shards is not None else ALL_SHARDS
+        shards = self._shards.claimable if self._owns_keys and self._shards is not None else ALL_SHARDS
         return self._claimer.consumer, shards

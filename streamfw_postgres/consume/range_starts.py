@@ -1,36 +1,36 @@
-"""Start positions of claims in the index, per priority.
+"""The cursors from which claims read the index, one per priority.
 
 Theory of operation
-    A claim reads the index ``(consumer, priority, id)`` from the beginning. Finished rows stay there as dead entries
-    until vacuum, and as long as any transaction is open. Without help, each claim would walk over all rows that were
-    ever finished, and the cost would be quadratic. So a claim starts behind the last id that is known to be taken, for
-    each priority.
+    A claim reads the index ``(consumer, priority, id)``. Finished rows stay there as dead entries until vacuum, and as
+    long as any transaction is open. If each claim read from the beginning, it would walk over all rows that were ever
+    finished, and the cost would be quadratic. So a claim starts at a *cursor*: behind the last id that is known to be
+    taken, for each priority.
 
-    Rows can still appear before this start: ids commit out of order, leases end, and retries come back. Once a second,
-    the tick reads the index from its beginning and returns the lowest available id of each priority. The start moves
-    back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_starts`.
+    Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, a
+    statement called the *tick* reads the index from its beginning and returns the lowest available id of each priority.
+    The cursor moves back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_cursors`.
 
     A claim gets *ranges*: ``(priority, after id, up to priority)``. The first range starts below all priorities and the
     last one is open, so new priorities are found at once.
 
     Late commits are common when many processes publish, and a second is long for an almost empty queue. So while claims
-    return less than they asked for, the start of 0.1 to 0.2 seconds ago is used. Such a queue is short, so this costs
-    little. While claims are full, the newest start is used, because a late row would have to wait for the others
-    anyway.
+    return less than they asked for, the cursors of 0.1 to 0.2 seconds ago are used. Such a queue is short, so this
+    costs little. While claims are full, the newest cursors are used, because a late row would have to wait for the
+    others anyway.
 
-    If several processes empty a queue, each claim finds the rows that the others have taken since its last one. With
-    eight processes, those are seven times as many as it claims. So it begins a little before the row where they ended
-    last time. If it passes over some rows, the next tick finds them. It comes at once when a claim is not full. Only
-    full claims do that, and only if there are other processes (`neighbours`), because a single one keeps the order of
-    the messages.
+    If several processes work off a queue, each claim finds the rows that the others have taken since its last one. With
+    eight processes, those are seven times as many as it claims. So it jumps ahead, to a little before the row where
+    they ended last time. If it skips some rows, the next tick finds them. That tick comes at once when a claim is not
+    full. Only full claims jump, and only if there are other processes (`neighbours`), because a single one keeps the
+    order of the messages.
 
     Ranges are read one after another, so a claim that is full after the first ranges takes nothing from the others. One
-    claim in ten begins with another priority, each in its turn. So an urgent backlog delays other messages, but never
-    keeps them out.
+    claim in ten starts with another priority, in rotation. So an urgent backlog delays other messages, but never keeps
+    them out.
 
-    The turns of a fair queue (`schema.fair`) are one range, because there may be millions of them. Its start is a turn
-    and an id in one number. New messages may get a turn before those that were just claimed, so a short claim starts at
-    the turn that publishers know.
+    In a fair queue (`schema.fair`), a row's priority is its *turn*. All turns are one range, because there may be
+    millions of them. Its cursor is a turn and an id in one number. New messages may get a turn before those that were
+    just claimed, so a short claim starts at the turn that publishers know.
 """
 
 from __future__ import annotations
@@ -39,129 +39,136 @@ from collections.abc import Sequence
 
 from streamfw_postgres.schema.fair import FIRST_TURN
 
-from .statements import LAST
+from .statements import ABOVE_ALL_PRIORITIES
 
-_FIRST = -LAST
-_LAG = 0.1
+_BELOW_ALL_PRIORITIES = -ABOVE_ALL_PRIORITIES
+_LAG_SECONDS = 0.1  # between two copies of the cursors
 # With more priorities than this, ranges would cost more than they save.
-_MOST = 64
-_PASSED = 0.9  # the share of the others' rows to pass over
-_OTHER = 10  # one claim of so many begins with another priority
-_IDS = 63  # bits of an id
+_MAX_RANGES = 64
+_JUMP_SHARE = 0.9  # the share of the other processes' rows to jump over
+_ROTATE_EVERY = 10  # one claim of so many starts with another priority
+_ID_BITS = 63
 
 
-def place_of(priority: int, row_id: int) -> tuple[int, int]:
-    """Return the range that a row belongs to, and its position there."""
+def range_and_position(priority: int, row_id: int) -> tuple[int, int]:
+    """Return the key of the range that a row belongs to, and the row's position there.
+
+    The key is the priority, or `FIRST_TURN` for all turns. The position is the id, with the turn in the bits above it.
+    """
     if priority < FIRST_TURN:
         return priority, row_id
-    return FIRST_TURN, (priority - FIRST_TURN << _IDS) + row_id
+    return FIRST_TURN, (priority - FIRST_TURN << _ID_BITS) + row_id
 
 
-class RangeStarts:
-    """The range starts of one source. Times are in seconds of one monotonic clock."""
+class ClaimCursors:
+    """The cursors of one source. Times are in seconds of one monotonic clock."""
 
     __slots__ = (
-        "_aging",
-        "_claims",
+        "_claim_count",
+        "_copied_at",
+        "_current",
         "_lagged",
-        "_lows",
-        "_taken",
-        "_turned",
+        "_recent",
+        "_taken_by_others",
         "fair_time",
-        "full",
-        "passed",
-        "shared",
+        "has_neighbours",
+        "last_was_full",
+        "may_have_skipped_rows",
     )
 
     def __init__(self) -> None:
-        self._lows: dict[int, int] = {}
-        self._aging: dict[int, int] = {}
-        self._lagged: dict[int, int] = {}
-        self._turned = 0.0
-        self.full = False
+        self._current: dict[int, int] = {}  # by range: the last position that is known to be taken
+        self._recent: dict[int, int] = {}  # a copy of `_current` that is up to 0.1 seconds old
+        self._lagged: dict[int, int] = {}  # the copy before that, for claims that are not full
+        self._copied_at = 0.0
+        self.last_was_full = False
         """Whether the last claim got as many rows as it asked for."""
-        self.shared = False
+        self.has_neighbours = False
         """Whether other processes claim from this queue."""
-        self.passed = False
-        """Whether claims may have passed over available rows since the last tick."""
-        self._taken = 0  # how far the others came between our last two claims, as a number of ids
-        self._claims = 0
+        self.may_have_skipped_rows = False
+        """Whether claims may have jumped over available rows since the last tick."""
+        self._taken_by_others = 0  # how far the others came between our last two claims, as a number of ids
+        self._claim_count = 0
         self.fair_time = FIRST_TURN
         """The turn that publishers know. New messages get later ones."""
 
     def ranges(self, now: float) -> tuple[list[int], list[int], list[int]]:
-        """Return the columns of the ranges: priorities, ids and ends."""
-        self._turn(now)
-        lows = self._lows if self.full else self._lagged
-        if not lows:
-            return [_FIRST], [0], [LAST]
-        priorities = sorted(lows)
-        starts = [lows[p] for p in priorities]
-        if self.shared and self.full and len(starts) == 1 and self._taken:
-            starts[0] += int(_PASSED * self._taken)
-            self.passed = True
-        ranges = [_FIRST, *priorities], [0, *starts], [*priorities, LAST]
+        """Return the ranges for the next claim as three columns: priority, id to start after, and end priority."""
+        self._age_copies(now)
+        cursors = self._current if self.last_was_full else self._lagged
+        if not cursors:
+            return [_BELOW_ALL_PRIORITIES], [0], [ABOVE_ALL_PRIORITIES]
+        priorities = sorted(cursors)
+        positions = [cursors[priority] for priority in priorities]
+        if self.has_neighbours and self.last_was_full and len(positions) == 1 and self._taken_by_others:
+            positions[0] += int(_JUMP_SHARE * self._taken_by_others)
+            self.may_have_skipped_rows = True
+        ranges = [_BELOW_ALL_PRIORITIES, *priorities], [0, *positions], [*priorities, ABOVE_ALL_PRIORITIES]
         if priorities[-1] == FIRST_TURN:
-            known = (self.fair_time + 1 - FIRST_TURN << _IDS) - 1
-            start = starts[-1] if self.full else min(starts[-1], known)
-            ranges[0][-1] = FIRST_TURN + (start >> _IDS)
-            ranges[1][-1] = start & (1 << _IDS) - 1
-        if (other := self.other_priority(priorities)) is not None:
-            first = priorities.index(other) + 1
+            end_of_stored_turn = (self.fair_time + 1 - FIRST_TURN << _ID_BITS) - 1
+            position = positions[-1] if self.last_was_full else min(positions[-1], end_of_stored_turn)
+            ranges[0][-1] = FIRST_TURN + (position >> _ID_BITS)  # Split the position into the turn and the id.
+            ranges[1][-1] = position & (1 << _ID_BITS) - 1
+        if (first_priority := self.other_priority(priorities)) is not None:
+            index = priorities.index(first_priority) + 1
             for column in ranges:
-                column.insert(0, column.pop(first))
+                column.insert(0, column.pop(index))
         return ranges
 
     def other_priority(self, priorities: Sequence[int] = ()) -> int | None:
-        """Count a claim. If it begins with another priority, return one of `priorities`, or else of all known ones."""
-        priorities = priorities or sorted(self._lows)
-        self._claims += 1
-        if len(priorities) > 1 and self._claims % _OTHER == 0:
-            return priorities[self._claims // _OTHER % len(priorities)]
+        """Count a claim. If it starts with another priority, return one of `priorities`, or else of all known ones."""
+        priorities = priorities or sorted(self._current)
+        self._claim_count += 1
+        if len(priorities) > 1 and self._claim_count % _ROTATE_EVERY == 0:
+            return priorities[self._claim_count // _ROTATE_EVERY % len(priorities)]
         return None
 
-    def _turn(self, now: float) -> None:
-        if now - self._turned >= _LAG:
-            self._lagged = self._aging
-            self._aging = dict(self._lows)
-            self._turned = now
+    def _age_copies(self, now: float) -> None:
+        """Every `_LAG_SECONDS`, let the recent copy of the cursors become the lagged one, and make a new one."""
+        if now - self._copied_at >= _LAG_SECONDS:
+            self._lagged = self._recent
+            self._recent = dict(self._current)
+            self._copied_at = now
 
     def claimed(self, priority: int, last: int, full: bool, first: int | None = None) -> None:
-        """Note that a claim has taken rows up to id `last` of `priority`. `full`: it got as many as it asked for.
-        `first`: the lowest id."""
-        self.full = full
-        priority, last = place_of(priority, last)
-        self._taken = 0 if first is None else max(0, first - self._lows.get(priority, first))
-        if last > self._lows.get(priority, 0) and self._has_room(priority):
-            self._lows[priority] = last
+        """Move the cursor of `priority` to `last`, the highest id that a claim has taken there.
 
-    def short(self) -> None:
-        """Note that a claim found nothing."""
-        self.full = False
+        `full`: the claim got as many rows as it asked for. `first`: the lowest id that it has taken.
+        """
+        self.last_was_full = full
+        priority, last = range_and_position(priority, last)
+        self._taken_by_others = 0 if first is None else max(0, first - self._current.get(priority, first))
+        if last > self._current.get(priority, 0) and self._may_track(priority):
+            self._current[priority] = last
 
-    def ticked(self, priorities: Sequence[int], lows: Sequence[int]) -> None:
-        """Note the lowest available ids by priority, read from the beginning."""
-        self.passed = False
+    def record_empty_claim(self) -> None:
+        """Record that a claim found nothing."""
+        self.last_was_full = False
+
+    def apply_tick(self, priorities: Sequence[int], lowest_ids: Sequence[int]) -> None:
+        """Set the cursors before the lowest available id of each priority, which a tick has found."""
+        self.may_have_skipped_rows = False
         # From the last one, because the lowest turn counts.
-        for priority, low in map(place_of, reversed(priorities), reversed(lows)):
-            if self._has_room(priority):
-                if low <= self._lows.get(priority, 0):
-                    self._taken = 0
-                self._lows[priority] = low - 1
-            for older in (self._aging, self._lagged):
-                if older.get(priority, 0) >= low:
-                    older[priority] = low - 1
+        for priority, position in map(range_and_position, reversed(priorities), reversed(lowest_ids)):
+            if self._may_track(priority):
+                if position <= self._current.get(priority, 0):
+                    self._taken_by_others = 0
+                self._current[priority] = position - 1
+            for older in (self._recent, self._lagged):
+                if older.get(priority, 0) >= position:
+                    older[priority] = position - 1
 
-    def _has_room(self, priority: int) -> bool:
-        return priority in self._lows or len(self._lows) < _MOST
+    def _may_track(self, priority: int) -> bool:
+        """Return whether this priority has a cursor, or may get one."""
+        return priority in self._current or len(self._current) < _MAX_RANGES
 
-    def lower(self, priority: int, row_id: int) -> None:
-        """Note that a row is available again."""
-        place, position = place_of(priority, row_id)
-        self._taken = 0
-        for lows in (self._lows, self._aging, self._lagged):
-            if lows.get(place, 0) >= position:
-                lows[place] = position - 1
+    def rewind_to(self, priority: int, row_id: int) -> None:
+        """Move the cursor back before a row that is available again."""
+        range_key, position = range_and_position(priority, row_id)
+        self._taken_by_others = 0
+        for cursors in (self._current, self._recent, self._lagged):
+            if cursors.get(range_key, 0) >= position:
+                cursors[range_key] = position - 1
 
     def clear(self) -> None:
         """Start from the beginning again."""

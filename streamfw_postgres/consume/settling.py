@@ -1,4 +1,8 @@
-"""The statements by which a source renews and settles rows of the standard table."""
+"""`MessageTable`: sends the statements by which a source renews and settles rows of the standard table.
+
+The core's `TableSource` calls it through the protocol `Table`, which describes the methods. An `RowUpdate` says how one
+row is settled.
+"""
 
 from __future__ import annotations
 
@@ -8,136 +12,176 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from streamfw.broker import Subscription
 from streamfw.brokerkit.ages import due_since
 from streamfw.brokerkit.leases.rows import RowId, Version
-from streamfw.brokerkit.leases.table import BACK, DEAD, Ending, Failure, letter_headers, retry_headers
+from streamfw.brokerkit.leases.table import BACK, DEAD, FailureType, RowUpdate, dead_letter_headers_of, retry_headers
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK, RELEASE
-from streamfw_postgres.errors import is_locked
+from streamfw_postgres.errors import is_lock_timeout
 from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .deliveries import PostgresDelivery
 from .statements import Statements
-from .upkeep import Upkeep
+from .upkeep import SourceMaintenance
 
 __all__ = ["LOCK_TIMEOUT", "MessageTable"]
 
 LOCK_TIMEOUT = 1.0
-"""Seconds that a settlement waits for a row that another session has locked. After that, the others are settled without
-it."""
+"""Seconds that a settlement waits for a row that another session has locked.
+
+After that, the other rows are settled without it.
+"""
 
 
 class MessageTable:
-    """See `Table`. `member`: consumer id and token of an ordered source, which each settlement checks."""
+    """The `Table` of one source. `connection` settles, and `claim_connection` reads large bodies.
+
+    `member` has the consumer id and the token of an ordered source, which each settlement checks.
+    """
 
     log = logging.getLogger("streamfw.postgres")
 
     def __init__(
         self,
-        role: DedicatedConnection,
-        claims: DedicatedConnection,
-        upkeep: Upkeep,
+        connection: DedicatedConnection,
+        claim_connection: DedicatedConnection,
+        maintenance: SourceMaintenance,
         statements: Statements,
         subscription: Subscription,
         lease: float,
     ) -> None:
-        self._role = role
-        self._claims = claims
-        self._upkeep = upkeep
+        self._connection = connection
+        self._claim_connection = claim_connection
+        self._maintenance = maintenance
         self._sql = statements
         self._lease = lease
-        upkeep.role.serve(lease)
+        maintenance.connection.register_lease(lease)
         self._group = subscription.group
         self._dead_letter = subscription.dead_letter
         self.member: tuple[int, int] | None = None
         self.holder: tuple[int, int] | None = None
-        """The first arguments of `Statements.put_back`, for a source that holds keys."""
+        """The first arguments of `Statements.release_and_hold`, for a source that holds keys."""
         self.batched_ack: Callable[[Sequence[PostgresDelivery], tuple[int, ...]], Awaitable[int | None]] | None = None
         """Takes acknowledgements along with claims, while the source has no backlog."""
 
     async def renew(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
-        return await self._upkeep.renew(rows, self._lease)
+        return await self._maintenance.renew(rows, self._lease)
 
-    async def ours(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
-        return {r[0] for r in await self._role.fetch(self._sql.ours, *_claimed(rows), timeout=self._lease / 4)}
+    async def find_owned(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
+        return {
+            record[0]
+            for record in await self._connection.fetch(self._sql.ours, *_ids_and_tokens(rows), timeout=self._lease / 4)
+        }
 
-    async def mark(self, row: PostgresDelivery, recovered: int) -> None:
-        await self._role.count(self._sql.mark, row.id, row.claim.token, recovered)
+    async def store_recovered(self, row: PostgresDelivery, recovered: int) -> None:
+        await self._connection.count(self._sql.mark, row.id, row.claim.token, recovered)
 
     async def store_attempts(self, rows: Sequence[PostgresDelivery]) -> None:
-        await self._role.count(self._sql.attempts, *zip(*[(d.id, d.claim.token, d.attempt) for d in rows], strict=True))
+        await self._connection.count(
+            self._sql.store_attempts,
+            *zip(*[(delivery.id, delivery.claim.token, delivery.attempt) for delivery in rows], strict=True),
+        )
 
-    async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        ended, locked = await self._role.row(self._sql.end_late, list(rows), *zip(*rows.values(), strict=True))
-        return ended, locked
+    async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+        settled_count, locked_ids = await self._connection.row(
+            self._sql.end_late, list(rows), *zip(*rows.values(), strict=True)
+        )
+        return settled_count, locked_ids
 
-    async def finish(self, rows: Sequence[PostgresDelivery]) -> int:
+    async def acknowledge(self, rows: Sequence[PostgresDelivery]) -> int:
+        """Delete acknowledged rows, if possible together with a claim. Return how many were still ours."""
         if self.batched_ack is not None and (count := await self.batched_ack(rows, self.member or ())) is not None:
             return count
         if self.member is None:
-            return await self._role.count(self._sql.ack, *_claimed(rows))
-        return await self._role.count(self._sql.ack_ordered, *_claimed(rows), *self.member)
+            return await self._connection.count(self._sql.ack, *_ids_and_tokens(rows))
+        return await self._connection.count(self._sql.ack_ordered, *_ids_and_tokens(rows), *self.member)
 
     async def write(
-        self, endings: Sequence[Ending[PostgresDelivery]], timeout: float | None = None
+        self, updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None = None
     ) -> Collection[RowId]:
-        done: set[int] = set()
-        if self.holder is not None and (back := [one for one in endings if one.outcome is RELEASE]):
-            done |= await self._put_back(self.holder, back, timeout)
-            endings = [one for one in endings if one.outcome is not RELEASE]
-        if endings:
-            done |= await self._write(endings, timeout)
-        if unknown := [one for one in endings if one.kind == DEAD and one.row.id not in done]:
+        """Store the outcomes of rows, and return the ids of those that were still ours."""
+        written: set[int] = set()
+        if self.holder is not None and (released := [update for update in updates if update.outcome is RELEASE]):
+            written |= await self._release_and_hold(self.holder, released, timeout)
+            updates = [update for update in updates if update.outcome is not RELEASE]
+        if updates:
+            written |= await self._write_outcomes(updates, timeout)
+        if unwritten_letters := [
+            update for update in updates if update.action == DEAD and update.row.id not in written
+        ]:
             # The queue for dead letters may have been removed meanwhile. Lost rows stay lost.
-            await self._role.fetch(self._sql.ensure_queue, self._dead_letter)
-            done |= await self._write(unknown, timeout)
-        return done
+            await self._connection.fetch(self._sql.ensure_queue, self._dead_letter)
+            written |= await self._write_outcomes(unwritten_letters, timeout)
+        return written
 
-    async def _put_back(
-        self, holder: tuple[int, int], endings: Sequence[Ending[PostgresDelivery]], timeout: float | None
+    async def _release_and_hold(
+        self, holder: tuple[int, int], endings: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None
     ) -> set[int]:
+        """Release rows, and hold the keys of those that have a delay. Return the ids of the rows that were ours."""
         rows = [
-            (one.row.id, one.row.claim.token, one.row.attempt, _after(one), one.after > 0 and one.row.lane is not None)
-            for one in endings
+            (
+                update.row.id,
+                update.row.claim.token,
+                update.row.attempt,
+                _delay_value(update),
+                update.delay > 0 and update.row.lane is not None,
+            )
+            for update in endings
         ]
         columns = *zip(*rows, strict=True), list(map(retry_headers, endings))
-        return set(await self._role.value(self._sql.put_back, *holder, *columns, timeout=timeout))
+        return set(await self._connection.value(self._sql.release_and_hold, *holder, *columns, timeout=timeout))
 
-    async def _write(self, endings: Sequence[Ending[PostgresDelivery]], timeout: float | None) -> set[int]:
-        rows = [(one.row.id, one.row.claim.token, one.kind, _after(one), self.headers(one)) for one in endings]
+    async def _write_outcomes(self, endings: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None) -> set[int]:
+        rows = [
+            (update.row.id, update.row.claim.token, update.action, _delay_value(update), self.headers_column(update))
+            for update in endings
+        ]
         sql = self._sql.settle_others if self.member is None else self._sql.settle_others_ordered
         columns = zip(*rows, strict=True)
-        return set(await self._role.value(sql, *columns, self._dead_letter, *self.member or (), timeout=timeout))
+        return set(await self._connection.value(sql, *columns, self._dead_letter, *self.member or (), timeout=timeout))
 
-    def headers(self, ending: Ending[PostgresDelivery]) -> bytes | None:
-        """Return the last column of SETTLE_OTHERS: the headers of a letter or a retry, or a mark for the history."""
-        if ending.kind == DEAD:
-            return headers.encode(letter_headers(ending.row, ending.outcome, self._group, self._dead_letter))
+    def headers_column(self, ending: RowUpdate[PostgresDelivery]) -> bytes | None:
+        """Return the last column of SETTLE_OTHERS: the headers of a dead letter or a retry, or a mark for
+        the history.
+        """
+        if ending.action == DEAD:
+            return headers.encode(dead_letter_headers_of(ending.row, ending.outcome, self._group, self._dead_letter))
         return b"ack" if ending.outcome is ACK else retry_headers(ending)
 
-    async def existing(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
-        return {r[0] for r in await self._role.fetch(self._sql.exist, [d.id for d in rows])}
+    async def find_existing(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
+        return {
+            record[0]
+            for record in await self._connection.fetch(self._sql.existing_ids, [delivery.id for delivery in rows])
+        }
 
-    async def unlocked(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
-        return {r[0] for r in await self._role.fetch(self._sql.unlocked, [d.id for d in rows])}
+    async def find_unlocked(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
+        return {
+            record[0] for record in await self._connection.fetch(self._sql.unlocked, [delivery.id for delivery in rows])
+        }
 
-    async def sizes(self, rows: Sequence[PostgresDelivery]) -> Mapping[RowId, int]:
-        return {r[0]: r[1] for r in await self._claims.fetch(self._sql.sizes, *_claimed(rows))}
+    async def read_body_sizes(self, rows: Sequence[PostgresDelivery]) -> Mapping[RowId, int]:
+        return {
+            record[0]: record[1]
+            for record in await self._claim_connection.fetch(self._sql.sizes, *_ids_and_tokens(rows))
+        }
 
-    async def bodies(self, rows: Sequence[PostgresDelivery]) -> Mapping[RowId, bytes]:
-        return {r[0]: r[1] for r in await self._claims.fetch(self._sql.bodies, *_claimed(rows))}
+    async def read_bodies(self, rows: Sequence[PostgresDelivery]) -> Mapping[RowId, bytes]:
+        return {
+            record[0]: record[1]
+            for record in await self._claim_connection.fetch(self._sql.bodies, *_ids_and_tokens(rows))
+        }
 
-    def failure(self, error: BrokerError) -> Failure | None:
-        return "cut" if isinstance(error, Cut) else "locked" if is_locked(error) else None
-
-
-def _after(ending: Ending[PostgresDelivery]) -> float:
-    """Return the value for `returned_sql`."""
-    return -due_since(ending.row) if ending.kind == BACK else ending.after
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        return "cut" if isinstance(error, Cut) else "locked" if is_lock_timeout(error) else None
 
 
-def _claimed(rows: Sequence[PostgresDelivery]) -> tuple[list[int], list[int]]:
-    return [d.id for d in rows], list({d.claim.token for d in rows})
+def _delay_value(ending: RowUpdate[PostgresDelivery]) -> float:
+    """Return the value for `requeued_mark_sql`: a retry's delay, or for a released row its `due_since`, negated."""
+    return -due_since(ending.row) if ending.action == BACK else ending.delay
+
+
+def _ids_and_tokens(rows: Sequence[PostgresDelivery]) -> tuple[list[int], list[int]]:
+    return [delivery.id for delivery in rows], list({delivery.claim.token for delivery in rows})
 
 
 keep_names(__name__)

@@ -1,8 +1,9 @@
-"""Sends the ticks of a source, when `timing` says so.
+"""Sends the *ticks* of a source, its regular checks of the queue, when `timing` says so.
 
-A tick scans the queue from its start, and so passes its dead rows. There are many while a transaction is open for long
-somewhere on the server. If scans take long, they move to another connection, where they get at most a twentieth of the
-time, and claims do not wait for them. The tick itself then only looks for due rows and new ones, which is always fast.
+A tick makes due rows available, and scans the queue from its start for rows that claims have missed. So it passes the
+dead rows. There are many while a transaction is open for long somewhere on the server. If scans take long, they move to
+another connection, where they get at most a twentieth of the time, and claims do not wait for them. The tick itself
+then only checks for due rows and new ones, which is always fast.
 """
 
 from __future__ import annotations
@@ -14,96 +15,109 @@ from collections.abc import Callable
 import asyncpg
 
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.shared import SharedConnection
 
 from .claiming import Claimer
-from .timing import ClaimTiming, Tick
+from .timing import QueueTiming, RunningTick
 
 log = logging.getLogger("streamfw.postgres")
-# Seconds that a tick may take. After some slower ones in a row, or one that is much slower, scans move away.
-_SLOW = 0.02
-_MOST_SLOW = 3
-_UNSEEN = 1.0  # seconds without a new scan, after which each tick is followed by a claim
-_LONGEST_REST = 30.0  # seconds between two scans
+# Seconds that a tick may take. After some slower ones in a row, or one that is much slower, scans move to the
+# background.
+_SLOW_TICK_SECONDS = 0.02
+_MAX_SLOWNESS = 3
+_STALE_SCAN_SECONDS = 1.0  # after this time without a new scan, each tick is followed by a claim
+_MAX_SCAN_GAP_SECONDS = 30.0
 
 
-class Ticks:
-    """The ticks of one source. `background`: the other connection. `answered` is called when it has an answer."""
+class QueueScanner:
+    """Sends the ticks of one source.
+
+    `background` is the connection for slow scans. `on_scan_ended` is called when such a scan has ended.
+    """
 
     def __init__(
         self,
         claimer: Claimer,
-        timing: ClaimTiming,
+        timing: QueueTiming,
         poll: float,
         background: SharedConnection,
-        answered: Callable[[], None],
+        on_scan_ended: Callable[[], None],
         owner: Supervisor,
     ) -> None:
         self._claimer = claimer
         self._timing = timing
         self._poll = poll
         self._background = background
-        self._answered = answered
-        self._slow = 0
-        self._scanning = owner.child()
-        self._scanned: asyncpg.Record | None = None
-        self._scan_at = 0.0
-        self._scan_began = 0.0
-        self._took = 0.0
+        self._on_scan_ended = on_scan_ended
+        self._slowness = 0  # the total time of the slow ticks in a row, in multiples of `_SLOW_TICK_SECONDS`
+        self._scan_tasks = owner.child()
+        self._scan_result: asyncpg.Record | None = None  # of a background scan, until it is applied
+        self._next_scan_at = 0.0  # by the loop's clock
+        self._scan_started_at = 0.0  # by the loop's clock
+        self._last_scan_duration = 0.0  # seconds; 0 before the first background scan
         self._trouble = Trouble(log, "looking for messages that came back")
 
     @property
     def scans_quickly(self) -> bool:
         """False while scans run in the background."""
-        return self._slow < _MOST_SLOW
+        return self._slowness < _MAX_SLOWNESS
 
-    def scan_was_short(self) -> None:
-        """Note that a claim has met few dead rows. So slow ticks were those of a busy machine."""
-        self._slow = 0
+    def record_short_scan(self) -> None:
+        """Record that a claim has met few dead rows. So slow ticks were those of a busy machine."""
+        self._slowness = 0
 
-    async def send_if_due(self) -> bool:
-        """Tick, and use the answer of a scan, between two claims. Return True if that counts as an empty claim."""
-        tick = self._timing.begin_tick()
-        is_empty = tick is not None and await self._send(tick)
-        if (scanned := self._scanned) is not None:
-            self._scanned = None
-            self._timing.scanned(await self._claimer.ticked(scanned))
+    async def tick_if_due(self) -> bool:
+        """Send a tick if one is due, and apply the result of a background scan. Call it between two claims.
+
+        Return True if the tick counts as an empty claim.
+        """
+        tick = self._timing.start_tick()
+        is_empty = tick is not None and await self._send_tick(tick)
+        if (scan_result := self._scan_result) is not None:
+            self._scan_result = None
+            self._timing.record_findings(await self._claimer.apply_tick(scan_result))
         return is_empty
 
-    async def _send(self, tick: Tick) -> bool:
-        scans = self.scans_quickly
-        if not scans and not self._scanning.tasks and tick.began >= self._scan_at:
-            self._scanning.repeat("walking over the queue", self._scan)
-            self._scan_began = tick.began
+    async def _send_tick(self, tick: RunningTick) -> bool:
+        """Send one tick, and start a background scan if one is due.
+
+        Return True if the tick counts as an empty claim.
+        """
+        includes_scan = self.scans_quickly
+        if not includes_scan and not self._scan_tasks.tasks and tick.started_at >= self._next_scan_at:
+            self._scan_tasks.repeat("walking over the queue", self._scan_in_background)
+            self._scan_started_at = tick.started_at
         try:
-            row = await (self._claimer.look() if scans else self._claimer.due())
-            took = self._claimer.took
-            found = await self._claimer.ticked(row)
+            row = await (self._claimer.scan() if includes_scan else self._claimer.release_due_rows())
+            duration = self._claimer.last_duration
+            findings = await self._claimer.apply_tick(row)
         except BaseException:
             self._timing.tick_failed(tick)
             raise
-        if scans:
-            slow = int(took / _SLOW)
-            self._slow = self._slow + slow if slow else 0
-        elif tick.began >= self._scan_began + _UNSEEN:
+        if includes_scan:
+            slowness = int(duration / _SLOW_TICK_SECONDS)
+            self._slowness = self._slowness + slowness if slowness else 0
+        elif tick.started_at >= self._scan_started_at + _STALE_SCAN_SECONDS:
             self._timing.want_claim()
-        may_idle = scans and self.scans_quickly and not self._claimer.has_open_rows
-        return self._timing.tick_ended(tick, found, took, may_idle)
+        may_idle = includes_scan and self.scans_quickly and not self._claimer.has_rows_in_flight
+        return self._timing.tick_ended(tick, findings, duration, may_idle)
 
-    async def _scan(self) -> Pause:
+    async def _scan_in_background(self) -> StepResult:
         loop = asyncio.get_running_loop()
         try:
-            self._scanned = await self._claimer.look(self._background)
+            self._scan_result = await self._claimer.scan(self._background)
             self._trouble.worked()
         except BrokerError as error:
             self._trouble.failed(error)
-            self._took = 0.0
-        took = self._background.took
-        self._scan_at = loop.time() + max(self._poll, min(20 * took, 20 * self._took, _LONGEST_REST))
-        self._took = took
-        if took < _SLOW:
-            self._slow = 0
-        self._answered()
+            self._last_scan_duration = 0.0
+        duration = self._background.last_duration
+        self._next_scan_at = loop.time() + max(
+            self._poll, min(20 * duration, 20 * self._last_scan_duration, _MAX_SCAN_GAP_SECONDS)
+        )
+        self._last_scan_duration = duration
+        if duration < _SLOW_TICK_SECONDS:
+            self._slowness = 0
+        self._on_scan_ended()
         return DONE

@@ -1,8 +1,9 @@
-"""Decides when a source of the standard table claims. The other parts report events here, and ask what is due.
+"""Decides when a source of the standard table claims. The source, its scanner and the poller report events here, and
+read what is due.
 
 Who claims a new message
-    Processes with the same subscriptions elect a *leader* (`sessions.election`), and only its sources hear of a
-    notification. The others *stand by*. Without a leader all hear of it, and the first claim wins. A process that
+    Processes with the same subscriptions elect a *leader* (`sessions.election`), and only its sources react to a
+    notification. The others *stand by*. Without a leader all react to it, and the first claim wins. A process that
     publishes also wakes its own sources. Subscriptions with an order or a shared limit have no leader. If they have
     keys, the owner of a key claims its messages (`shards`). In the advisory form, any process may lock a free key.
 
@@ -10,14 +11,14 @@ When
     A notification causes a claim at once. Claims repeat until one is empty, and from then on one claim per notification
     is enough. Notifications are only hints, so each queue is also checked every 1 to 1.3 times `poll`:
 
-    - A busy source sends a *tick* (`ticks`). It makes due rows available, and finds rows that lie before the place
-      where claims start to look. A known due time brings the tick forward.
+    - A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
+      cursors from which claims read. A known due time brings the tick forward.
     - After a tick that finds nothing, the source is *idle*, and sends nothing. One *poll* (`polling`) checks all idle
       queues of the process. A finding causes a tick and a claim. A batched claim (`lease.batching`) needs no tick,
       because it reads its queue from the start.
 
     Two rules delay a claim, so that it gets more rows. In a *burst* of commits, most send no notification, and frequent
-    polls start the claims. And a busy relay of the outbox claims only every `SPACING` seconds.
+    polls start the claims. And a busy relay of the outbox claims only every `RELAY_SPACING_SECONDS` seconds.
 
 If that process is frozen
     A frozen leader stays elected until the server ends its session, after 15 s. But the others go on polling, and claim
@@ -33,19 +34,19 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from streamfw.brokerkit.leases.timing import Timing
+from streamfw.brokerkit.leases.timing import ClaimState
 
-BURST = 0.06  # seconds for which a burst lasts after its latest sign
-SPACING = 0.016  # seconds. A relay pays a claim, a request to its broker and a delete, however few rows it has
+BURST_SECONDS = 0.06  # how long a burst lasts after its latest sign
+RELAY_SPACING_SECONDS = 0.016  # a relay pays a claim, a request to its broker and a delete, however few rows it has
 _TIMER_SLACK = 0.001  # seconds by which a timer may fire early
-# Seconds between two ticks: at least, and for each second that they take.
-_LEAST_GAP = 0.02
-_GAP_PER_SECOND = 20
-_BUSY_TICK = 0.25  # seconds from a poll's finding to the tick, while claims run anyway
+# The shortest time between two ticks, in seconds.
+_MIN_TICK_GAP = 0.02
+_TICK_GAP_FACTOR = 20  # the gap is also this many times as long as a tick takes, up to `poll`
+_BUSY_TICK_DELAY = 0.25  # seconds from a poll's finding to the tick, while claims run anyway
 
 
-class SharedPoll(Protocol):
-    """See `Poller`. No method waits."""
+class SharedPoller(Protocol):
+    """What the timing needs of the connection's `Poller`. No method waits."""
 
     poll: float
     next_at: float
@@ -54,56 +55,56 @@ class SharedPoll(Protocol):
     @property
     def in_burst(self) -> bool: ...
 
-    def soon(self) -> None: ...
+    def poll_soon(self) -> None: ...
 
-    def again(self) -> None: ...
+    def poll_again(self) -> None: ...
 
 
-class Tick(NamedTuple):
-    """A running tick, with the state in which it began."""
+class RunningTick(NamedTuple):
+    """A running tick, with the state in which it started."""
 
-    began: float
+    started_at: float
     wanted_claim: bool
     was_idle: bool
 
 
-class Ticked(NamedTuple):
+class TickFindings(NamedTuple):
     """The findings of a tick."""
 
     should_claim: bool
     has_ready_rows: bool
-    more_are_due: bool  # than one tick makes available
-    next_due: float | None  # seconds
+    more_are_due: bool  # more rows are due than one tick makes available
+    next_due: float | None  # seconds until the next delayed row is due
     is_paused: bool
-    replaces_claim: bool  # if it has found nothing
+    replaces_claim: bool  # if the tick has found nothing, it counts as an empty claim
 
 
-class ClaimTiming(Timing):
-    """The state machine of one source. Its answers are `claim_is_due`, `spaced_until` and `tick_at`.
+class QueueTiming(ClaimState):
+    """The state machine of one source. Its outputs are `claim_is_due`, `no_claim_before` and `tick_at`.
 
-    `changed` interrupts the source's wait. `tick_at` is by `clock`, the event loop's. Times of claims, polls and bursts
-    are monotonic, because uvloop's clock is too coarse to order them.
+    `on_change` interrupts the source's wait. `tick_at` is by `clock`, the event loop's. Times of claims, polls and
+    bursts are monotonic, because uvloop's clock is too coarse to order them.
     """
 
     def __init__(
-        self, poller: SharedPoll, clock: Callable[[], float], changed: Callable[[], None], is_relay: bool = False
+        self, poller: SharedPoller, clock: Callable[[], float], on_change: Callable[[], None], is_relay: bool = False
     ) -> None:
         super().__init__()
         self._poller = poller
         self._clock = clock
-        self._changed = changed
+        self._on_change = on_change
         self._is_relay = is_relay
-        self.is_idle = False
-        self.is_paused = False
-        self.tick_at = 0.0
-        self._earliest_tick = 0.0
-        self._tick_took = 0.0
-        self.spaced_until = -math.inf
-        self._found_rows_at = -math.inf
+        self.is_idle = False  # the poller checks the queue, and the source sends no ticks
+        self.is_paused = False  # in the database, as the last tick has found
+        self.tick_at = 0.0  # when the next tick is due; infinite while one runs, and while idle
+        self._earliest_tick_at = 0.0  # keeps the gap between two ticks
+        self._last_tick_duration = 0.0  # seconds
+        self.no_claim_before = -math.inf  # monotonic; only a busy relay sets it
+        self._found_rows_at = -math.inf  # monotonic time of a relay's last claim with rows
 
     @property
     def claim_is_due(self) -> bool:
-        """See `Timing.claim_is_due`."""
+        """Whether a claim is wanted, and the queue is not paused."""
         return self.wants_claim and not self.is_paused
 
     def batches_claim(self, can_batch: bool) -> bool:
@@ -113,49 +114,50 @@ class ClaimTiming(Timing):
     # -- wake-ups
 
     def woken(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Note a notification, or a row that is due in `after` seconds.
+        """Record a notification, or a row that is due in `after` seconds.
 
         `rescan`: rows may be anywhere in the queue, for example because this process has stopped standing by.
         """
         if rescan and self.is_idle:
-            self._poller.soon()
+            self._poller.poll_soon()
             return
         if rescan or after > 0:
             self._tick_within(after)
         if after <= 0:
             self.want_claim()
-        self._changed()
+        self._on_change()
 
-    def started_over(self) -> None:
-        """Note a reconnection, or new keys."""
+    def start_over(self) -> None:
+        """Claim and tick at once, after a reconnection or with new keys."""
         self.want_claim()
-        self.locks_lost()
+        self.tick_now()
 
-    def locks_lost(self) -> None:
-        """Note that rows have become free without a notification."""
+    def tick_now(self) -> None:
+        """Tick at once, because rows have become free without a notification."""
         self.tick_at = 0.0
-        self._changed()
+        self._on_change()
 
-    def needs_ticks(self) -> None:
+    def stop_idling(self) -> None:
         """Stop being idle. The next tick takes the place of the next poll."""
         if self.is_idle:
             self.is_idle = False
-            self.tick_at = min(self.tick_at, max(self._earliest_tick, self._poller.next_at))
+            self.tick_at = min(self.tick_at, max(self._earliest_tick_at, self._poller.next_at))
 
     # -- claims
 
-    def plan_next_claim(self, rows: int, was_full: bool, skipped_rows: bool, is_notified: bool) -> bool:
-        """Decide what follows `claim_ended`. Return True if a claim with rows is the last until the next wake-up.
+    def plan_next_claim(self, row_count: int, was_full: bool, skipped_rows: bool, is_notified: bool) -> bool:
+        """Decide what follows `record_claim_result`. Return True if a claim with rows is the last until the next
+        wake-up.
 
         `skipped_rows`: claims have jumped over rows since the last tick. `is_notified`: notifications can arrive.
         """
         if self._is_relay:
-            self._space_claims(rows)
+            self._space_claims(row_count)
         is_last = self.load == "steady" and is_notified
         if not is_last and self.load != "empty":
-            self.needs_ticks()
-            if rows and not was_full and self._poller.in_burst:
-                self._tick_within(2 * BURST)  # claims of single rows would take the server from the committers
+            self.stop_idling()
+            if row_count and not was_full and self._poller.in_burst:
+                self._tick_within(2 * BURST_SECONDS)  # claims of single rows would take the server from the committers
             else:
                 self.want_claim()
         if skipped_rows and not was_full:
@@ -163,71 +165,73 @@ class ClaimTiming(Timing):
             self._tick_within(0.0)
         return is_last
 
-    def _space_claims(self, rows: int) -> None:
+    def _space_claims(self, row_count: int) -> None:
         """Delay the next claim of a busy relay. A backlog never waits, nor does a message that finds the relay idle."""
-        is_busy = rows > 1 and self.claimed_at - self._found_rows_at < 2 * SPACING
+        is_busy = row_count > 1 and self.claimed_at - self._found_rows_at < 2 * RELAY_SPACING_SECONDS
         if is_busy and self.load != "backlog":
-            self.spaced_until = self.claimed_at + SPACING
-        if rows:
+            self.no_claim_before = self.claimed_at + RELAY_SPACING_SECONDS
+        if row_count:
             self._found_rows_at = self.claimed_at
 
-    def batching_failed(self) -> None:
-        """Note that a claim was sent alone after all. A poll may have relied on it to see the whole queue."""
+    def record_unbatched_claim(self) -> None:
+        """Record that a claim was sent alone after all. A poll may have relied on it to see the whole queue."""
         self._tick_within(0.0)
 
     # -- ticks
 
-    def begin_tick(self) -> Tick | None:
+    def start_tick(self) -> RunningTick | None:
         """Return a tick if one is due. A wake-up from here on may be too late for it, and counts afterwards."""
         now = self._clock()
         if now < self.tick_at:
             return None
-        tick = Tick(now, self.wants_claim, self.is_idle)
+        tick = RunningTick(now, self.wants_claim, self.is_idle)
         self.wants_claim = False
         self.is_idle = False
         self.tick_at = math.inf
         return tick
 
-    def tick_failed(self, tick: Tick) -> None:
+    def tick_failed(self, tick: RunningTick) -> None:
         """Keep the tick due."""
-        self.tick_at = tick.began
+        self.tick_at = tick.started_at
 
-    def tick_ended(self, tick: Tick, found: Ticked, took: float, may_idle: bool) -> bool:
+    def tick_ended(self, tick: RunningTick, findings: TickFindings, duration: float, may_idle: bool) -> bool:
         """Plan the next tick, or become idle. Return True if the tick counts as an empty claim."""
-        self.scanned(found)
+        self.record_findings(findings)
         now = self._clock()
         poll = self._poller.poll
-        usual = min(took, self._tick_took)  # a lock or a blocked event loop may have delayed a single tick
-        self._tick_took = took
-        self._earliest_tick = now + max(_LEAST_GAP, min(poll, _GAP_PER_SECOND * usual))
+        # A lock or a blocked event loop may have delayed a single tick.
+        usual_duration = min(duration, self._last_tick_duration)
+        self._last_tick_duration = duration
+        self._earliest_tick_at = now + max(_MIN_TICK_GAP, min(poll, _TICK_GAP_FACTOR * usual_duration))
 
-        due_in = math.inf if found.next_due is None else found.next_due
-        has_work = not found.is_paused and (found.has_ready_rows or due_in < 2 * poll)
+        due_in = math.inf if findings.next_due is None else findings.next_due
+        has_work = not findings.is_paused and (findings.has_ready_rows or due_in < 2 * poll)
         was_woken = self.tick_at < math.inf
-        if found.more_are_due:
+        if findings.more_are_due:
             self.tick_at = now
         elif has_work or was_woken or not may_idle:
             self._tick_within(min(due_in, poll * random.uniform(1.0, 1.3) - _TIMER_SLACK))
         else:
             self.is_idle = True
 
-        is_empty = self.is_idle and not tick.was_idle and found.replaces_claim
+        is_empty = self.is_idle and not tick.was_idle and findings.replaces_claim
         if is_empty:
-            self.found_no_backlog()
+            self.record_no_backlog()
         elif tick.wanted_claim:
             self.want_claim()
         return is_empty
 
-    def scanned(self, found: Ticked) -> None:
-        """Note the findings of a tick, also of one that has run in the background."""
-        self.is_paused = found.is_paused
-        if found.should_claim:
+    def record_findings(self, findings: TickFindings) -> None:
+        """Record the findings of a tick, also of one that has run in the background."""
+        self.is_paused = findings.is_paused
+        if findings.should_claim:
             self.want_claim()
 
     def _tick_within(self, seconds: float) -> None:
-        self.needs_ticks()
-        wanted = self._clock() + seconds + _TIMER_SLACK
-        self.tick_at = max(self._earliest_tick, min(self.tick_at, wanted))
+        """Stop being idle, and bring the next tick forward, but not before the gap to the last one has passed."""
+        self.stop_idling()
+        wanted_at = self._clock() + seconds + _TIMER_SLACK
+        self.tick_at = max(self._earliest_tick_at, min(self.tick_at, wanted_at))
 
     # -- polls
 
@@ -240,24 +244,33 @@ class ClaimTiming(Timing):
         self.woken()  # its dead rows would slow down the poll of all queues
         return False
 
-    def polled(self, ready: bool, needs_tick: bool, sent: float, can_batch: bool, is_claiming: bool) -> bool:
-        """See `Polled.polled`."""
-        if ready and not needs_tick and self.batches_claim(can_batch):
-            return self._claim_without_tick(has_claimed=is_claiming or self.claimed_at > sent)
+    def on_poll_result(
+        self, has_ready_rows: bool, needs_tick: bool, sent_at: float, can_batch: bool, is_claiming: bool
+    ) -> bool:
+        """Plan the tick and the claim that follow a finding of the poll.
+
+        See `PolledSource.on_poll_result` for the result.
+        """
+        if has_ready_rows and not needs_tick and self.batches_claim(can_batch):
+            return self._claim_without_tick(has_claimed=is_claiming or self.claimed_at > sent_at)
         in_burst = self._poller.in_burst
         is_busy = in_burst or not self.is_idle
-        self._tick_within(_BUSY_TICK if ready and is_busy else 0.0)
+        self._tick_within(_BUSY_TICK_DELAY if has_ready_rows and is_busy else 0.0)
         was_notified = in_burst and self.claimed_at > self._poller.burst_at
-        if ready and not was_notified:
+        if has_ready_rows and not was_notified:
             self.want_claim()
-        self._changed()
+        self._on_change()
         return False
 
     def _claim_without_tick(self, has_claimed: bool) -> bool:
+        """Wake the source for a batched claim, unless a claim is wanted or has just run.
+
+        Return whether the rows are news.
+        """
         if self.wants_claim:
             return False
         if has_claimed:
-            self._poller.again()  # that claim has probably taken these rows
+            self._poller.poll_again()  # that claim has probably taken these rows
             return False
         self.woken()
         return self.load != "empty"  # after an empty claim, the row may be one that another session has locked

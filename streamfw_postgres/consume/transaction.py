@@ -4,10 +4,10 @@ The first statement deletes the rows and checks their token, which proves the le
 replaces the lease, because no other session can lock the rows, however long the handler takes. A shared transaction
 knows its rows only at the end, so it deletes them with the commit.
 
-With a backlog, a commit also begins the transaction of the worker's next message, which leaves one round trip each.
-One statement then deletes that row and inserts its mark for the inbox. The answer to the commit must not wait for a
-handler that has a copy of that message, so the statement waits only briefly for locks. Unless the mark is new, that
-transaction is rolled back, and the message begins its own.
+With a backlog, a commit also begins the transaction of the worker's next message, which leaves one round trip each. One
+statement then deletes that row and inserts its mark for the inbox. The reply to the commit must not wait for a handler
+that has a copy of that message, so the statement waits only briefly for locks. Unless the mark is new, that transaction
+is rolled back, and the message begins its own. A *mark* is the record by which the inbox knows a handled message.
 """
 
 from __future__ import annotations
@@ -26,44 +26,49 @@ from streamfw.contracts.store.watch import LOCK_WAIT
 from streamfw.errors import LeaseLost
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.errors import DRIVER_ERRORS
-from streamfw_postgres.history.tables import DONE, History, kept, removing
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.sessions.pool import HandlerPool, end, handed_on, is_ended
+from streamfw_postgres.history.tables import DONE, History, delete_with_history, history_cte
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended, with_new_proxy
 from streamfw_postgres.sessions.settings import LEASE_LOST, Pooled
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import UNGUARD, PooledTransaction, Publisher, TransactionMarks
+from streamfw_postgres.store.transaction import CLOSE_GUARD, PooledTransaction, Publisher, TransactionMarks
 
 from .deliveries import PostgresDelivery
 from .statements import Statements
 
-__all__ = ["HandlerTransaction", "PooledTransaction", "QueueFacts", "handler_ack"]
+__all__ = ["HandlerTransaction", "PooledTransaction", "QueueFacts", "handler_ack_sql"]
 
-_IS: Final = "operator(pg_catalog.=)"
-_PLACES: Final = "streamfw.places"
-_BY_INDEX: Final = "set local enable_seqscan = off"  # a plan from a time when the table was empty would scan all of it
-_IMPATIENT: Final = f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}"
+_EQUALS: Final = "operator(pg_catalog.=)"  # qualified, because handlers run under the user's ``search_path``
+_CTIDS_SETTING: Final = "streamfw.places"  # a setting of the session that has the physical locations of rows
+# A plan from a time when the table was empty would scan all of it.
+_FORCE_INDEX_SQL: Final = "set local enable_seqscan = off"
+_SHORT_LOCK_TIMEOUT_SQL: Final = f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}"
 
 
-class _Begun(NamedTuple):
-    """A transaction that a commit has begun. `marked`: the `statement` of the marks that it has inserted."""
+class _ChainedTransaction(NamedTuple):
+    """A transaction that a commit has begun for the next message.
+
+    `marks_statement` is the statement of the inbox marks that it has inserted, or None.
+    """
 
     connection: Pooled
-    marked: Statement | None
+    marks_statement: Statement | None
 
 
-_begun: dict[int, _Begun] = {}  # by the id of a delivery object, until the next turn of the event loop
+# By the id of a delivery object, until the next iteration of the event loop.
+_chained_transactions: dict[int, _ChainedTransaction] = {}
 
 
 @lru_cache(maxsize=1024)
-def handler_ack(
+def handler_ack_sql(
     schema: str,
     history: History | None,
     fenced: bool,
     single: bool,
     guarded: bool,
-    by_place: bool = False,
+    by_ctid: bool = False,
     leased: bool = True,
-    then: str = "",
+    then_sql: str = "",
 ) -> str:
     """Return `Statements.ack` for a handler's session. It runs under the user's ``search_path``, so its operators are
     qualified, and it restores ``enable_seqscan``.
@@ -71,46 +76,58 @@ def handler_ack(
     - `fenced`: $3 and $4 are the member of an ordered queue.
     - `single`: it takes one id and token, which saves the server a fifth of a transaction's work.
     - `guarded`: it fails unless it removes every row, so the rest of its script does not run.
-    - `by_place`: it reads no index, but the places that `_finding` has noted.
-    - `leased`: see `Statements.leased`.
-    - `then`: SQL that takes the place of the guard, and reads the removed rows from ``gone``.
+    - `by_ctid`: it reads no index, but the ctids that `_store_ctids_script` has stored.
+    - `leased`: see `Statements.uses_leases`.
+    - `then_sql`: SQL that takes the place of the guard, and reads the removed rows from ``gone``.
     """
     ids, tokens = ("$1::bigint", "$2::bigint") if single else ("any($1::bigint[])", "any($2::bigint[])")
     token, attempt = ("token", "g.attempt") if leased else ("0", "g.attempt operator(pg_catalog.+) 1")
-    conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"{token} {_IS} {tokens}"]
-    if by_place:
-        conditions += [f"ctid {_IS} any(pg_catalog.current_setting('{_PLACES}')::tid[])", f"(id {_IS} {ids}) is true"]
+    conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"{token} {_EQUALS} {tokens}"]
+    if by_ctid:
+        conditions += [
+            f"ctid {_EQUALS} any(pg_catalog.current_setting('{_CTIDS_SETTING}')::tid[])",
+            f"(id {_EQUALS} {ids}) is true",
+        ]
     else:
-        conditions.append(f"id {_IS} {ids}")
+        conditions.append(f"id {_EQUALS} {ids}")
     if fenced:
-        conditions.append(f"exists (select from {{schema}}.member o where o.consumer {_IS} $3 and o.token {_IS} $4)")
+        conditions.append(
+            f"exists (select from {{schema}}.member o where o.consumer {_EQUALS} $3 and o.token {_EQUALS} $4)"
+        )
     delete = f"delete from {{schema}}.message where {' and '.join(conditions)}"
     if not guarded:
-        return placed(removing(delete, history, attempt), schema)
-    count = "1" if single else "pg_catalog.cardinality($1::bigint[])"
-    check = f"select (case when pg_catalog.count(*) {_IS} {count} then '0' else '{LEASE_LOST}' end)::int from gone"
-    gone = f"gone as ({delete} returning {'*' if history else 'id'})"
-    return placed(f"with {gone}{kept(history, DONE, attempt)} ", schema) + (then or check)
+        return with_schema(delete_with_history(delete, history, attempt), schema)
+    expected_count = "1" if single else "pg_catalog.cardinality($1::bigint[])"
+    # The guard fails by casting `LEASE_LOST` to an integer.
+    guard = (
+        f"select (case when pg_catalog.count(*) {_EQUALS} {expected_count} then '0' else '{LEASE_LOST}' "
+        "end)::int from gone"
+    )
+    deleted_cte = f"gone as ({delete} returning {'*' if history else 'id'})"
+    return with_schema(f"with {deleted_cte}{history_cte(history, DONE, attempt)} ", schema) + (then_sql or guard)
 
 
-def _finding(schema: str, ids: list[int]) -> list[Statement]:
-    """Return a transaction that notes the places of rows. A serializable one that read the index would lock its page,
-    and conflict with every publish into that page."""
-    places = f"array(select ctid from {{schema}}.message where id {_IS} any($1::bigint[]))::text"
-    note = placed(f"select pg_catalog.set_config('{_PLACES}', {places}, false)", schema)
-    return ["begin isolation level read committed; set local enable_seqscan = off", (note, [ids]), "commit"]
+def _store_ctids_script(schema: str, ids: list[int]) -> list[Statement]:
+    """Return a transaction that stores the ctids of rows in a setting of the session.
+
+    A serializable one that read the index would lock its page, and conflict with every publish into that page.
+    """
+    ctids = f"array(select ctid from {{schema}}.message where id {_EQUALS} any($1::bigint[]))::text"
+    store = with_schema(f"select pg_catalog.set_config('{_CTIDS_SETTING}', {ctids}, false)", schema)
+    return ["begin isolation level read committed; set local enable_seqscan = off", (store, [ids]), "commit"]
 
 
-def _abandon(delivery: PostgresDelivery) -> None:
-    if (begun := _begun.pop(id(delivery), None)) is not None:
-        end(begun.connection)
+def _drop_unused_chain(delivery: PostgresDelivery) -> None:
+    """End the connection of the transaction that was begun for a delivery, unless its handler has taken it over."""
+    if (chained := _chained_transactions.pop(id(delivery), None)) is not None:
+        end_connection(chained.connection)
 
 
 class QueueFacts(NamedTuple):
     """What a handler's transaction must know about a queue to remove its rows.
 
-    `fence` returns the arguments that follow the tokens in `handler_ack`. They prove that this process still owns its
-    part of an ordered queue. For other queues there are none.
+    `fence` returns the arguments that follow the tokens in `handler_ack_sql`. They prove that this process still owns
+    its shards of an ordered queue. For other queues there are none.
     """
 
     schema: str
@@ -120,7 +137,7 @@ class QueueFacts(NamedTuple):
 
 
 class HandlerTransaction(PooledTransaction):
-    """The transaction of some deliveries, which it settles too."""
+    """The transaction of a handler. It deletes the rows of its deliveries, so its commit also acknowledges them."""
 
     def __init__(
         self,
@@ -134,7 +151,7 @@ class HandlerTransaction(PooledTransaction):
         self._source = source
         self._queue = queue
         self._deliveries = deliveries
-        self._ids: list[int] = []
+        self._ids: list[int] = []  # of the rows that this transaction deletes
 
     def belongs_to(self, connection: object) -> bool:
         """See `UnitOfWork.belongs_to`."""
@@ -142,18 +159,18 @@ class HandlerTransaction(PooledTransaction):
 
     async def __aenter__(self) -> Self:
         """Begin, or take over the transaction that the last commit has begun."""
-        begun = _begun.pop(id(self._deliveries[0]), None)
+        chained = _chained_transactions.pop(id(self._deliveries[0]), None)
         marks = cast("TransactionMarks | None", self.terms.marks)
-        if begun is None or is_ended(begun.connection):
+        if chained is None or is_ended(chained.connection):
             return await super().__aenter__()
-        if begun.marked != (None if marks is None else marks.statement):
-            await self._discard(begun.connection)  # for example, another worker has begun a copy meanwhile
+        if chained.marks_statement != (None if marks is None else marks.statement):
+            await self._discard(chained.connection)  # for example, another worker has started a copy meanwhile
             return await super().__aenter__()
         if marks is not None:
             marks.note_inserted()
-        self._take(begun.connection)
-        self._note_begun(self._pool.isolation)
-        self._hold()
+        self._adopt_connection(chained.connection)
+        self._register_with_asyncpg(self._pool.isolation)
+        self._mark_rows_as_held()
         self._hand_over()
         return self
 
@@ -167,93 +184,124 @@ class HandlerTransaction(PooledTransaction):
             deadline.cancel()
             await self._pool.release(connection)
 
-    def _hold(self) -> None:
-        self._ids = [d.id for d in self._deliveries]
-        self._source.out.held.update(self._ids)
+    def _mark_rows_as_held(self) -> None:
+        """Tell the source that this transaction replaces the leases of the rows, so that they are not renewed."""
+        self._ids = [delivery.id for delivery in self._deliveries]
+        self._source.in_flight.locked_ids.update(self._ids)
 
-    def _ack(self, guarded: bool, by_place: bool = False) -> list[Statement]:
-        self._hold()
-        self._tokens = list({d.claim.token for d in self._deliveries})
-        return self._removal(self._ids, self._tokens, guarded, by_place)
+    def _ack_script(self, guarded: bool, by_ctid: bool = False) -> list[Statement]:
+        """Return the statements that delete the rows of all deliveries. See `handler_ack_sql` for the arguments."""
+        self._mark_rows_as_held()
+        self._tokens = list({delivery.claim.token for delivery in self._deliveries})
+        return self._delete_script(self._ids, self._tokens, guarded, by_ctid)
 
-    def _removal(self, ids: list[int], tokens: list[int], guarded: bool, by_place: bool = False) -> list[Statement]:
+    def _delete_script(
+        self, ids: list[int], tokens: list[int], guarded: bool, by_ctid: bool = False
+    ) -> list[Statement]:
         queue = self._queue
         member = self._queue.fence()
         single = len(ids) == 1
-        rows = (*ids, *tokens) if single else (ids, tokens)
-        ack = handler_ack(queue.schema, queue.history, bool(member), single, guarded, by_place, queue.statements.leased)
-        return [_BY_INDEX, (ack, (*rows, *member))]
+        row_values = (*ids, *tokens) if single else (ids, tokens)
+        ack = handler_ack_sql(
+            queue.schema, queue.history, bool(member), single, guarded, by_ctid, queue.statements.uses_leases
+        )
+        return [_FORCE_INDEX_SQL, (ack, (*row_values, *member))]
 
-    def _removal_with_mark(self, row: PostgresDelivery, marks: TransactionMarks, chained: bool) -> list[Statement]:
+    def _delete_and_mark_script(self, row: PostgresDelivery, marks: TransactionMarks, chained: bool) -> list[Statement]:
+        """Return the statements that delete one row and insert its mark for the inbox."""
         queue = self._queue
-        mark, values = marks.after_ack(chained)
-        leased = queue.statements.leased
-        ack = handler_ack(queue.schema, queue.history, False, single=True, guarded=True, leased=leased, then=mark)
-        return [_BY_INDEX, (ack, (row.id, row.claim.token, *values))]
+        mark_sql, values = marks.after_ack(chained)
+        leased = queue.statements.uses_leases
+        ack = handler_ack_sql(
+            queue.schema, queue.history, False, single=True, guarded=True, leased=leased, then_sql=mark_sql
+        )
+        return [_FORCE_INDEX_SQL, (ack, (row.id, row.claim.token, *values))]
 
-    async def _removed(self, script: list[Statement], by_place: bool = False) -> bool:
+    async def _run_and_delete_rows(self, script: list[Statement], by_ctid: bool = False) -> bool:
+        """Run `script`, delete the rows, and write the inbox marks if there are any. Return False if a row was lost."""
         marks = cast("TransactionMarks | None", self.terms.marks)
-        is_plain = len(self._deliveries) == 1 and not by_place and not self._queue.fence()
+        is_plain = len(self._deliveries) == 1 and not by_ctid and not self._queue.fence()
         try:
             if marks is not None and is_plain:
-                self._hold()
-                removal = self._removal_with_mark(self._deliveries[0], marks, chained=False)
+                self._mark_rows_as_held()
+                removal = self._delete_and_mark_script(self._deliveries[0], marks, chained=False)
                 await marks.written(await run_script(self.link, script + removal, self._prepared), self.link)
                 return True
             if marks is not None:
-                await self._open_with(script + self._ack(True, by_place))
+                await self._run_with_marks(script + self._ack_script(True, by_ctid))
                 return True
-            status = await run_script(self.link, script + self._ack(False, by_place), self._prepared)
+            status = await run_script(self.link, script + self._ack_script(False, by_ctid), self._prepared)
         except asyncpg.InvalidTextRepresentationError as error:
             if LEASE_LOST not in str(error):
                 raise
             return False
-        return status.endswith(f" {len(self._ids)}")
+        return status.endswith(f" {len(self._ids)}")  # the command tag ends with the number of deleted rows
 
     async def _begin(self, script: list[Statement]) -> None:
         """Begin by deleting the rows. Raises `LeaseLost` if one was lost."""
         if self.terms.shared:
-            return await self._open_with(script)
+            return await self._run_with_marks(script)
         if script[0] == "begin isolation level serializable":
-            finding = _finding(self._queue.schema, [d.id for d in self._deliveries])
-            if await self._removed(finding + script, by_place=True):
+            store_ctids = _store_ctids_script(self._queue.schema, [delivery.id for delivery in self._deliveries])
+            if await self._run_and_delete_rows(store_ctids + script, by_ctid=True):
                 return
             await self.link.execute("rollback")  # a renewal may have moved a row
-        if await self._removed(script):
+        if await self._run_and_delete_rows(script):
             return
         source = self._source
-        ours = set()
+        owned_ids = set()
         if len(self._ids) > 1:
             await self.link.execute("rollback; begin; set local search_path = pg_catalog")
-            ours = {r[0] for r in await self.link.fetch(self._queue.statements.ours, self._ids, self._tokens)}
-        gone = [d for d in self._deliveries if d.id not in ours] or list(self._deliveries)
-        source.lost(source.out.lose(gone))
-        raise LeaseLost(gone[0], "the lease was lost before its transaction began")
+            owned_ids = {
+                record[0] for record in await self.link.fetch(self._queue.statements.ours, self._ids, self._tokens)
+            }
+        lost_rows = [delivery for delivery in self._deliveries if delivery.id not in owned_ids] or list(
+            self._deliveries
+        )
+        source.drop_lost(source.in_flight.lose(lost_rows))
+        raise LeaseLost(lost_rows[0], "the lease was lost before its transaction began")
 
     def _last_statements(self) -> list[Statement]:
-        return [*super()._last_statements(), *self._ack(True)] if self.terms.shared else super()._last_statements()
+        """Return the statements before the commit. A shared transaction deletes its rows here."""
+        return (
+            [*super()._last_statements(), *self._ack_script(True)] if self.terms.shared else super()._last_statements()
+        )
 
     def _commit(self) -> Awaitable[str]:
+        """Commit, and if possible begin the transaction of the worker's next message in the same round trip."""
         # Behind a pooler, a chain would never give its server process back. Nor would it yield to a waiting task.
-        chains = self._prepared is not None and self._pool.isolation != "serializable" and not self._pool.is_wanted()
-        if chains and self.loan is None and isinstance(self.following, PostgresDelivery) and self._marks_allow_chain():
+        may_chain = (
+            self._prepared is not None and self._pool.isolation != "serializable" and not self._pool.has_waiters()
+        )
+        if (
+            may_chain
+            and self.loan is None
+            and isinstance(self.following, PostgresDelivery)
+            and self._marks_allow_chain()
+        ):
             return self._commit_and_begin(self.following)
         return super()._commit()
 
     def _marks_allow_chain(self) -> bool:
-        """Duplicates often come in a row. An error in removing unused marks would look like one after the commit."""
+        """Return whether the inbox marks allow the commit to begin the next transaction.
+
+        Duplicates often come in a row. An error in removing unused marks would look like one after the commit.
+        """
         marks = cast("TransactionMarks | None", self.terms.marks)
         return marks is None or (marks.are_new and not marks.unused() and not self._queue.fence())
 
     async def _commit_and_begin(self, following: PostgresDelivery) -> str:
-        """Return the status of the commit. If only the begin fails, `following` will meet the error by itself."""
+        """Commit, begin the transaction of `following`, and delete its row, all in one round trip.
+
+        Return the status of the commit. If only the begin fails, `following` will meet the error by itself.
+        """
         begin = f"begin isolation level {self._pool.isolation.replace('_', ' ')}"
-        chain = ";".join([UNGUARD, "commit", begin, *self._guard()])
+        chain = ";".join([CLOSE_GUARD, "commit", begin, *self._guard_statements()])
         marks = cast("TransactionMarks | None", self.following_marks)
         if marks is None:
-            script = [chain, *self._removal([following.id], [following.claim.token], False)]
+            script = [chain, *self._delete_script([following.id], [following.claim.token], False)]
         else:
-            script = [chain, _IMPATIENT, *self._removal_with_mark(following, marks, chained=True)]
+            script = [chain, _SHORT_LOCK_TIMEOUT_SQL, *self._delete_and_mark_script(following, marks, chained=True)]
         try:
             status = await run_script(self.link, script, self._prepared)
         except (asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError):
@@ -266,32 +314,35 @@ class HandlerTransaction(PooledTransaction):
             if not isinstance(error, asyncpg.LockNotAvailableError | asyncpg.SerializationError):
                 return "COMMIT"  # the pool ends the connection, with its open transaction
             status = ""
-        if status.endswith(" 1"):
-            _begun[id(following)] = _Begun(handed_on(self.connection), None if marks is None else marks.statement)
-            asyncio.get_running_loop().call_soon(_abandon, following)
-            self._open = False
-            self._left()
+        if status.endswith(" 1"):  # the next row was deleted, so the new transaction is kept
+            _chained_transactions[id(following)] = _ChainedTransaction(
+                with_new_proxy(self.connection), None if marks is None else marks.statement
+            )
+            asyncio.get_running_loop().call_soon(_drop_unused_chain, following)
+            self._is_open = False
+            self._after_end()
         else:
             with suppress(*DRIVER_ERRORS):
                 await self.link.execute("rollback")
         return "COMMIT"
 
     async def _rows_remain(self) -> bool:
-        """Roll back, and look for the rows that the commit would have deleted. A new transaction stays open."""
+        """Roll back, and return whether rows exist that the commit would have deleted. A new transaction stays open."""
         await self.link.execute("rollback; begin; set local search_path = pg_catalog")
-        return bool(await self.link.fetch(self._queue.statements.exist, self._ids))
+        return bool(await self.link.fetch(self._queue.statements.existing_ids, self._ids))
 
     def _after_commit(self) -> None:
         super()._after_commit()
-        self._source.settled(self._ids)
+        self._source.record_committed(self._ids)
 
     async def finish(self, outcome: Outcome) -> None:
         """Commit, or roll back and settle. Raises like `PooledTransaction.finish`, and `SettleError` if a row was
         lost."""
         await super().finish(outcome)
         if not isinstance(outcome, Ack):
-            for error in await self._source.settle([Settlement(d, outcome) for d in self._deliveries]):
+            for error in await self._source.settle([Settlement(delivery, outcome) for delivery in self._deliveries]):
                 raise error
 
-    def _left(self) -> None:
-        self._source.out.held.difference_update(self._ids)
+    def _after_end(self) -> None:
+        """Tell the source that this transaction no longer replaces the leases of the rows."""
+        self._source.in_flight.locked_ids.difference_update(self._ids)

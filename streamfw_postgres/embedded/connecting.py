@@ -33,17 +33,17 @@ from urllib.parse import quote, urlencode
 
 from anyio import CancelScope
 
-from .binaries import Account, plain_account, wheel_binaries
-from .server import PostgresServer, State
-from .sharing import Shared
+from .binaries import Account, unprivileged_account, wheel_binaries
+from .server import PostgresServer, ServerState
+from .sharing import ServerUser
 from .steps import EmbeddedError, Steps, run_async
 
 __all__ = ["ConnectArguments", "EmbeddedError", "EmbeddedServer", "embedded"]
 
-_USER = "postgres"
+_SUPERUSER = "postgres"
 _PORT = 5432  # only a part of the socket's name, because there is no TCP
 
-_SETTINGS = {
+_DEFAULT_SETTINGS = {
     "max_connections": "500",  # a subscriber needs two or three, and an unused one costs some kilobytes
     "cluster_name": "streamfw",  # shown in lists of processes
     "wal_level": "logical",  # so that `Wal` works
@@ -53,7 +53,14 @@ _SETTINGS = {
     "log_timezone": "UTC",
 }
 
-_OURS = {"port", "unix_socket_directories", "unix_socket_permissions", "data_directory", "config_file", "hba_file"}
+_RESERVED_SETTINGS = {
+    "port",
+    "unix_socket_directories",
+    "unix_socket_permissions",
+    "data_directory",
+    "config_file",
+    "hba_file",
+}
 
 
 class ConnectArguments(TypedDict):
@@ -82,14 +89,14 @@ class EmbeddedServer:
         """Start the server again if it was killed, and return how to reach it. Raises `EmbeddedError`."""
         if self.use is None:
             return self
-        await _drive(self.use.revive(), self.path)
+        await _run_steps(self.use.revive(), self.path)
         return self.use.facts()
 
     @property
     def dsn(self) -> str:
         """The URL for Postgres clients. It contains the password, so never show it."""
-        where = urlencode({"host": self.host, "port": self.port})
-        return f"postgresql://{quote(self.user)}:{quote(self.password)}@/{quote(self.database)}?{where}"
+        query = urlencode({"host": self.host, "port": self.port})
+        return f"postgresql://{quote(self.user)}:{quote(self.password)}@/{quote(self.database)}?{query}"
 
     def connect_arguments(self) -> ConnectArguments:
         """Return the arguments for `asyncpg.connect`."""
@@ -123,44 +130,45 @@ async def embedded(
 
     Raises `EmbeddedError`, with the last lines of the server's log if they help.
     """
-    if wrong := sorted(_OURS.intersection(settings or ())):
+    if reserved := sorted(_RESERVED_SETTINGS.intersection(settings or ())):
         raise EmbeddedError(
-            f"these settings of the embedded server in {path} are not free to choose: {', '.join(wrong)}"
+            f"these settings of the embedded server in {path} are not free to choose: {', '.join(reserved)}"
         )
-    home = _resolved(path)
-    use = _Use(home, user, {**_SETTINGS, **(settings or {})}, start_timeout, stop_timeout)
+    home = _resolve_path(path)
+    membership = _Use(home, user, {**_DEFAULT_SETTINGS, **(settings or {})}, start_timeout, stop_timeout)
     try:
-        await _drive(use.join(), home)
+        await _run_steps(membership.join(), home)
     except BaseException as error:
         try:
-            await _leave(use, home)  # it may have been started, at least partly
-        except EmbeddedError as another:
-            error.add_note(str(another))
+            await _leave(membership, home)  # it may have been started, at least partly
+        except EmbeddedError as leave_error:
+            error.add_note(str(leave_error))
         raise
     try:
-        yield use.facts()
+        yield membership.facts()
     finally:
-        await _leave(use, home)
+        await _leave(membership, home)
 
 
-async def _leave(use: _Use, home: Path) -> None:
+async def _leave(membership: _Use, home: Path) -> None:
     with CancelScope(shield=True):  # limited by the timeouts of the stop
-        await _drive(use.leave(), home)
+        await _run_steps(membership.leave(), home)
 
 
-async def _drive(steps: Steps, home: Path) -> None:
+async def _run_steps(steps: Steps, home: Path) -> None:
+    """Run the steps without blocking the event loop, and turn an `OSError` into an `EmbeddedError`."""
     try:
         await run_async(steps)
     except OSError as error:
         raise EmbeddedError(f"the embedded server in {home} cannot be used: {error}") from error
 
 
-def _resolved(path: Path | str) -> Path:
+def _resolve_path(path: Path | str) -> Path:
     return Path(path).expanduser().resolve()
 
 
 class _Use:
-    """One user of the server in `home`, as steps."""
+    """One user of the server in the directory `home`. Methods that wait return `Steps`, which the caller must run."""
 
     def __init__(
         self, home: Path, account: str | None, settings: Mapping[str, str], start_timeout: float, stop_timeout: float
@@ -170,54 +178,58 @@ class _Use:
         self._settings = settings
         self._start_timeout = start_timeout
         self._stop_timeout = stop_timeout
-        self._shared = Shared(home, patience=2 * start_timeout)
-        self._server: PostgresServer | None = None
+        self._sharing = ServerUser(home, timeout=2 * start_timeout)
+        self._server: PostgresServer | None = None  # None until `join` has run
         self._password = ""
 
     def join(self) -> Steps:
-        _open_home(self._home)
-        yield from self._shared.join(self._start)
+        """Become a user, and start the server unless it runs."""
+        _ensure_home(self._home)
+        yield from self._sharing.join(self._start)
 
     def revive(self) -> Steps:
-        yield from self._shared.again(self._start)
+        """Start the server again if it has ended."""
+        yield from self._sharing.run_start_again(self._start)
 
     def leave(self) -> Steps:
-        yield from self._shared.leave(self._stop)
+        """Stop being a user, and stop the server if there is no other."""
+        yield from self._sharing.leave(self._stop)
 
     def facts(self) -> EmbeddedServer:
+        """Return how to reach the server. Call it after `join`."""
         assert self._server is not None
         return EmbeddedServer(
             path=self._home,
             host=str(self._server.socket_directory()),
             port=_PORT,
-            user=_USER,
+            user=_SUPERUSER,
             database="postgres",
             password=self._password,
             use=self,
         )
 
     def _start(self) -> Steps:
-        account = _account(self._home, self._account_name)
-        self._password = _password(self._home)
+        account = _choose_account(self._home, self._account_name)
+        self._password = _ensure_password(self._home)
         self._server = PostgresServer(
             wheel_binaries(account),
             self._home,
             account=account,
-            user=_USER,
+            user=_SUPERUSER,
             password=self._password,
             port=_PORT,
             settings=self._settings,
             start_timeout=self._start_timeout,
             stop_timeout=self._stop_timeout,
         )
-        yield from self._server.starting()
+        yield from self._server.start_steps()
 
     def _stop(self) -> Steps:
-        if self._server is not None and self._server.state() is not State.STOPPED:
-            yield from self._server.stopping()
+        if self._server is not None and self._server.state() is not ServerState.STOPPED:
+            yield from self._server.stop_steps()
 
 
-def _open_home(home: Path) -> None:
+def _ensure_home(home: Path) -> None:
     """Create the directory, or check that the existing one belongs to us and is safe."""
     home.parent.mkdir(parents=True, exist_ok=True)
     try:
@@ -247,20 +259,20 @@ def _open_home(home: Path) -> None:
             home.chmod(0o711)  # so that the server's account can reach its data directory
 
 
-def _account(home: Path, name: str | None) -> Account:
+def _choose_account(home: Path, name: str | None) -> Account:
     """Return the owner of the data directory, or the account for a new one."""
     try:
         owner = Account.of((home / "data").stat().st_uid)
     except FileNotFoundError:
-        return plain_account(name)
+        return unprivileged_account(name)
     if name is not None and owner.name != name:
         raise EmbeddedError(f"{home}/data belongs to the account {owner.name!r}: the server cannot run as {name!r}")
     if os.geteuid() != 0 or owner.uid == 0:
-        return plain_account()
+        return unprivileged_account()
     return owner
 
 
-def _password(home: Path) -> str:
+def _ensure_password(home: Path) -> str:
     """Read the superuser's password, or create one. It is on disk before any data directory uses it."""
     file = home / "password"
     try:
@@ -268,7 +280,7 @@ def _password(home: Path) -> str:
     except FileNotFoundError:
         if (home / "data").exists():
             raise EmbeddedError(f"{file} is missing, and {home}/data knows its password: bring the file back") from None
-        return _new_password(file)
+        return _write_new_password(file)
     if info.st_mode & 0o077:
         raise EmbeddedError(f"{file} can be read by others (mode {info.st_mode & 0o777:04o}): chmod 600 it")
     password = file.read_text(encoding="ascii", errors="replace").strip()
@@ -277,7 +289,7 @@ def _password(home: Path) -> str:
     return password
 
 
-def _new_password(file: Path) -> str:
+def _write_new_password(file: Path) -> str:
     password = secrets.token_urlsafe(32)
     unfinished = file.with_name(f"password.new.{secrets.token_hex(4)}")
     fd = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

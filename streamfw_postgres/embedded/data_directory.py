@@ -13,42 +13,48 @@ import time
 from pathlib import Path
 
 from .binaries import Account
-from .processes import Programs
-from .steps import POLL, EmbeddedError, Steps
+from .processes import ServerPrograms
+from .steps import POLL_SECONDS, EmbeddedError, Steps
 
 
-def ensure_data(programs: Programs, data: Path, *, user: str, password: str, sync: bool, lock: int) -> Steps:
-    """Create the data directory with `user` as its superuser, or check that the existing one can be used."""
+def ensure_data_directory(
+    programs: ServerPrograms, data: Path, *, user: str, password: str, sync: bool, lock_fd: int
+) -> Steps:
+    """Create the data directory with `user` as its superuser, or check that the existing one can be used.
+
+    `sync`: wait until it is on the disk.
+    """
     for unfinished in data.parent.glob(f"{data.name}.new.*"):
         shutil.rmtree(unfinished, ignore_errors=True)
     if data.exists():
-        _check(programs, data)
+        _check_data_directory(programs, data)
         return
     account = programs.account
     unfinished = data.with_name(f"{data.name}.new.{secrets.token_hex(4)}")
     unfinished.mkdir(mode=0o700)
     try:
-        if not account.is_us:
+        if not account.is_current:
             os.chown(unfinished, account.uid, account.gid)
-        yield from _initdb(programs, unfinished, user, password, sync, lock)
+        yield from _initdb(programs, unfinished, user, password, sync, lock_fd)
         unfinished.rename(data)
     except BaseException:
-        _remove(unfinished)
+        _remove_unfinished(unfinished)
         raise
     if sync:
         _sync_directory(data.parent)
 
 
-def _remove(unfinished: Path) -> None:
+def _remove_unfinished(unfinished: Path) -> None:
     """Delete what a killed `initdb` has left. Its processes may still write a last file."""
     for _ in range(100):
         shutil.rmtree(unfinished, ignore_errors=True)
         if not unfinished.exists():
             return
-        time.sleep(POLL)
+        time.sleep(POLL_SECONDS)
 
 
-def _check(programs: Programs, data: Path) -> None:
+def _check_data_directory(programs: ServerPrograms, data: Path) -> None:
+    """Raise `EmbeddedError` unless the directory has the right owner and the installed major version."""
     owner = data.stat().st_uid
     if owner != programs.account.uid:
         raise EmbeddedError(
@@ -69,25 +75,25 @@ def _check(programs: Programs, data: Path) -> None:
         )
 
 
-def _initdb(programs: Programs, target: Path, user: str, password: str, sync: bool, lock: int) -> Steps:
+def _initdb(programs: ServerPrograms, target: Path, user: str, password: str, sync: bool, lock_fd: int) -> Steps:
     locale = ["--locale=C"]
     if programs.major_version() >= 17:
         locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
     arguments = ["-U", user, "-A", "scram-sha-256", "--pwfile=/dev/stdin", "-E", "UTF8", *locale]
     if not sync:
         arguments.append("--no-sync")
-    reader = _pipe_with(password.encode() + b"\n", programs.account)
+    password_fd = _pipe_with(password.encode() + b"\n", programs.account)
     try:
-        yield from programs.execute("initdb", arguments, target, stdin=reader, lock=lock)
+        yield from programs.execute("initdb", arguments, target, stdin=password_fd, lock=lock_fd)
     finally:
-        os.close(reader)
+        os.close(password_fd)
 
 
 def _pipe_with(content: bytes, account: Account) -> int:
     """Return the reading end of a pipe with `content`, so that a password is never in a readable file or argument."""
     reader, writer = os.pipe()
     try:
-        if not account.is_us:
+        if not account.is_current:
             os.fchown(reader, account.uid, account.gid)  # opening /dev/stdin again is only allowed for its owner
         os.write(writer, content)
     except BaseException:

@@ -1,8 +1,9 @@
-"""Creates, starts and stops one private Postgres server. All parts of this project use it.
+"""Creates, starts and stops one private Postgres server. The embedded broker and this project's tests use it.
 
 Theory of operation
 
-``pg_ctl`` detaches the server, so any process can stop it later.
+``pg_ctl`` detaches the server, so any process can stop it later. The server inherits a lock on ``server.lock``, which
+shows whether any of its processes runs.
 
 If the server's account cannot reach ``home`` (for example ``/root/app/db``), the server is started *in* the data
 directory, with ``/proc/self/cwd`` as its name. So no mode has to be changed. Without ``/proc`` this is an error.
@@ -24,17 +25,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from .binaries import Account, can_enter
-from .data_directory import ensure_data
-from .processes import WORKING_DIRECTORY, Programs, lives, works_in
-from .steps import POLL, EmbeddedError, Steps, lock_file, run, try_lock
+from .data_directory import ensure_data_directory
+from .processes import WORKING_DIRECTORY, ServerPrograms, has_working_directory, is_alive
+from .steps import POLL_SECONDS, EmbeddedError, Steps, open_lock_file, run, try_lock
 
 _SOCKET_PATH_LIMIT = 103 if sys.platform == "darwin" else 107
 """The longest path of a Unix socket, in bytes (``sun_path`` without its NUL)."""
 
-_STATES = {"ready": "ready", "standby": "ready", "stopping": "stopping"}
+_STATE_BY_PID_FILE_STATUS = {"ready": "ready", "standby": "ready", "stopping": "stopping"}
 
 
-class State(enum.Enum):
+class ServerState(enum.Enum):
     STOPPED = "stopped"
     STARTING = "starting"
     READY = "ready"
@@ -50,9 +51,9 @@ class PostgresServer:
     - `settings`: given on the command line at each start.
     - `sync=False`: create the data directory without waiting for the disk, for tests.
 
-    Times are in seconds. Methods that wait have two forms. `starting`, `stopping` and `crashing` are steps (see
+    Times are in seconds. Methods that wait have two forms. `start_steps`, `stop_steps` and `crash_steps` are steps (see
     `steps`). `start`, `stop`, `restart` and `crash` do the same in this thread. All raise `EmbeddedError`. Only one may
-    run at a time for one `home`. `Shared` makes sure of that for several processes.
+    run at a time for one `home`. `ServerUser` makes sure of that for several processes.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class PostgresServer:
         self.port = port
         self.listen = listen
         self.settings = dict(settings or {})
-        self._programs = Programs(binaries, account, home / "server.log")
+        self._programs = ServerPrograms(binaries, account, home / "server.log")
         self._password = password
         self._sync = sync
         self._start_timeout = start_timeout
@@ -88,19 +89,19 @@ class PostgresServer:
 
     # -- state
 
-    def state(self) -> State:
+    def state(self) -> ServerState:
         """Return the server's state, from the kernel and the server's pid file."""
         if not self._lock_is_held():
-            return State.STOPPED
-        pid, status = self._pid_file()
-        if pid is not None and not lives(pid):
-            return State.STOPPING  # killed; its other processes are about to notice
-        return State(_STATES.get(status, "starting"))
+            return ServerState.STOPPED
+        pid, status = self._read_pid_file()
+        if pid is not None and not is_alive(pid):
+            return ServerState.STOPPING  # killed; its other processes are about to notice
+        return ServerState(_STATE_BY_PID_FILE_STATUS.get(status, "starting"))
 
     def pid(self) -> int | None:
         """Return the pid of the running server's main process."""
-        pid, _ = self._pid_file()
-        return pid if pid is not None and self._lock_is_held() and lives(pid) else None
+        pid, _ = self._read_pid_file()
+        return pid if pid is not None and self._lock_is_held() and is_alive(pid) else None
 
     def socket_directory(self) -> Path:
         """Return the directory of the server's socket: ``home/socket``, or what the last start had to use instead."""
@@ -109,81 +110,88 @@ class PostgresServer:
         except FileNotFoundError:
             return self.home / "socket"
 
-    def log_says(self) -> str:
+    def describe_log_tail(self) -> str:
         """Return the last lines of the server's log."""
-        return self._programs.log_says()
+        return self._programs.describe_log_tail()
 
     # -- in this thread
 
     def start(self) -> None:
-        run(self.starting())
+        run(self.start_steps())
 
     def stop(self) -> None:
-        run(self.stopping())
+        run(self.stop_steps())
 
     def restart(self) -> None:
-        run(self.stopping())
-        run(self.starting())
+        run(self.stop_steps())
+        run(self.start_steps())
 
-    def crash(self, how: signal.Signals = signal.SIGKILL) -> None:
+    def crash(self, signal_number: signal.Signals = signal.SIGKILL) -> None:
         """End the server without a shutdown checkpoint: by SIGKILL, or with `SIGQUIT` by an immediate shutdown."""
-        run(self.crashing(how))
+        run(self.crash_steps(signal_number))
 
     # -- in steps
 
-    def starting(self) -> Steps:
+    def start_steps(self) -> Steps:
         """Return when the server accepts connections. Creates the data directory and starts the server if necessary."""
-        end = time.monotonic() + self._start_timeout
-        while (state := self.state()) is not State.STOPPED:
-            if state is State.READY:
+        deadline = time.monotonic() + self._start_timeout
+        while (state := self.state()) is not ServerState.STOPPED:
+            if state is ServerState.READY:
                 return
-            if time.monotonic() > end:
-                raise self._too_slow(state)
-            yield POLL
-        lock = yield from self._take_lock(end)
+            if time.monotonic() > deadline:
+                raise self._start_timeout_error(state)
+            yield POLL_SECONDS
+        lock_fd = yield from self._take_lock(deadline)
         try:
-            yield from self._launch(lock)
+            yield from self._launch(lock_fd)
         finally:
-            os.close(lock)  # no unlock, because the server holds the lock now
-        while (state := self.state()) is not State.READY:
-            if state is State.STOPPED:
-                raise EmbeddedError(f"the Postgres server in {self.home} did not start; {self.log_says()}")
-            if time.monotonic() > end:
-                raise self._too_slow(state)
-            yield POLL
+            os.close(lock_fd)  # no unlock, because the server holds the lock now
+        while (state := self.state()) is not ServerState.READY:
+            if state is ServerState.STOPPED:
+                raise EmbeddedError(f"the Postgres server in {self.home} did not start; {self.describe_log_tail()}")
+            if time.monotonic() > deadline:
+                raise self._start_timeout_error(state)
+            yield POLL_SECONDS
 
-    def stopping(self) -> Steps:
+    def stop_steps(self) -> Steps:
         """Stop the server: first a fast shutdown, and a harder one after each `stop_timeout`."""
-        for how in (signal.SIGINT, signal.SIGQUIT, signal.SIGKILL):
-            if (yield from self._end(how, self._stop_timeout)):
+        for signal_number in (signal.SIGINT, signal.SIGQUIT, signal.SIGKILL):
+            if (yield from self._signal_and_wait(signal_number, self._stop_timeout)):
                 self._remove_socket_directory()
                 return
             if self.pid() is None:
                 break  # no process is left that a harder signal could reach
-        raise EmbeddedError(f"the Postgres server in {self.home} does not end ({self._who()}); {self.log_says()}")
+        raise EmbeddedError(
+            f"the Postgres server in {self.home} does not end ({self._describe_process()}); {self.describe_log_tail()}"
+        )
 
-    def crashing(self, how: signal.Signals = signal.SIGKILL) -> Steps:
-        if not (yield from self._end(how, self._stop_timeout)):
-            raise EmbeddedError(f"processes of the server in {self.home} outlived its {how.name}; {self.log_says()}")
+    def crash_steps(self, signal_number: signal.Signals = signal.SIGKILL) -> Steps:
+        """The steps of `crash`."""
+        if not (yield from self._signal_and_wait(signal_number, self._stop_timeout)):
+            raise EmbeddedError(
+                f"processes of the server in {self.home} outlived its {signal_number.name}; {self.describe_log_tail()}"
+            )
 
-    def _end(self, how: signal.Signals, patience: float) -> Generator[float, None, bool]:
-        end = time.monotonic() + patience
-        signalled = None
-        while self.state() is not State.STOPPED:
+    def _signal_and_wait(self, signal_number: signal.Signals, timeout: float) -> Generator[float, None, bool]:
+        """Send a signal to the server, and return whether it has stopped within `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        signalled_pid = None
+        while self.state() is not ServerState.STOPPED:
             pid = self.pid()
-            if pid is not None and pid != signalled:
+            if pid is not None and pid != signalled_pid:
                 with suppress(ProcessLookupError):
-                    os.kill(pid, how)
-                signalled = pid
-            if time.monotonic() > end:
+                    os.kill(pid, signal_number)
+                signalled_pid = pid
+            if time.monotonic() > deadline:
                 return False
-            yield POLL
+            yield POLL_SECONDS
         return True
 
-    def _launch(self, lock: int) -> Steps:
+    def _launch(self, lock_fd: int) -> Steps:
+        """Prepare the data directory and the socket, and run ``pg_ctl start``, which does not wait for the server."""
         self._programs.rotate_log()
-        yield from ensure_data(
-            self._programs, self.data, user=self.user, password=self._password, sync=self._sync, lock=lock
+        yield from ensure_data_directory(
+            self._programs, self.data, user=self.user, password=self._password, sync=self._sync, lock_fd=lock_fd
         )
         self._remove_stale_pid_file()
         settings = {
@@ -194,13 +202,13 @@ class PostgresServer:
             **self.settings,
         }
         options = shlex.join(part for name, value in settings.items() for part in ("-c", f"{name}={value}"))
-        yield from self._programs.execute("pg_ctl", ["start", "-W", "-s", "-o", options], self.data, lock=lock)
+        yield from self._programs.execute("pg_ctl", ["start", "-W", "-s", "-o", options], self.data, lock=lock_fd)
 
     # -- the lock and the pid file
 
     def _lock_is_held(self) -> bool:
         try:
-            fd = lock_file(self.home / "server.lock")
+            fd = open_lock_file(self.home / "server.lock")
         except FileNotFoundError:
             return False  # without a home there is no server
         try:
@@ -208,19 +216,20 @@ class PostgresServer:
         finally:
             os.close(fd)
 
-    def _take_lock(self, end: float) -> Generator[float, None, int]:
-        fd = lock_file(self.home / "server.lock")
+    def _take_lock(self, deadline: float) -> Generator[float, None, int]:
+        """Take the server's lock exclusively, and return its file descriptor."""
+        fd = open_lock_file(self.home / "server.lock")
         try:
             while not try_lock(fd, fcntl.LOCK_EX):  # reading the state holds the lock for a moment
-                if time.monotonic() > end:
-                    raise self._too_slow(State.STOPPING)
-                yield POLL
+                if time.monotonic() > deadline:
+                    raise self._start_timeout_error(ServerState.STOPPING)
+                yield POLL_SECONDS
         except BaseException:
             os.close(fd)
             raise
         return fd
 
-    def _pid_file(self) -> tuple[int | None, str]:
+    def _read_pid_file(self) -> tuple[int | None, str]:
         """Return the pid and the status in ``postmaster.pid``, as far as they are written."""
         try:
             lines = (self.data / "postmaster.pid").read_text(encoding="utf-8", errors="replace").splitlines()
@@ -236,11 +245,11 @@ class PostgresServer:
         Call this with the lock, so that no server of ours is running. A server that a person has started does not hold
         the lock, but has the data directory as its working directory.
         """
-        pid, _ = self._pid_file()
-        if pid is not None and lives(pid):
+        pid, _ = self._read_pid_file()
+        if pid is not None and is_alive(pid):
             if not WORKING_DIRECTORY.exists():
                 return  # we cannot check this pid, so Postgres decides
-            if works_in(pid, self.data):
+            if has_working_directory(pid, self.data):
                 raise EmbeddedError(
                     f"{self.data} is in use by a server that was started by hand (pid {pid}): stop that one first"
                 )
@@ -253,13 +262,13 @@ class PostgresServer:
         `home`."""
         self._remove_socket_directory()
         directory = self.home / "socket"
-        name = f"{directory}/.s.PGSQL.{self.port}"
-        if len(os.fsencode(name)) <= _SOCKET_PATH_LIMIT and can_enter(self.account, self.home):
+        socket_path = f"{directory}/.s.PGSQL.{self.port}"
+        if len(os.fsencode(socket_path)) <= _SOCKET_PATH_LIMIT and can_enter(self.account, self.home):
             directory.mkdir(mode=0o700)
         else:
             directory = self._temporary_directory()
             (self.home / "socket.path").write_text(str(directory), encoding="utf-8")
-        if not self.account.is_us:
+        if not self.account.is_current:
             os.chown(directory, self.account.uid, self.account.gid)
         return directory
 
@@ -280,12 +289,12 @@ class PostgresServer:
                 shutil.rmtree(directory, ignore_errors=True)
         (self.home / "socket.path").unlink(missing_ok=True)
 
-    def _too_slow(self, state: State) -> EmbeddedError:
+    def _start_timeout_error(self, state: ServerState) -> EmbeddedError:
         return EmbeddedError(
             f"the Postgres server in {self.home} is still {state.value} after {self._start_timeout:g} s "
-            f"({self._who()}); {self.log_says()}"
+            f"({self._describe_process()}); {self.describe_log_tail()}"
         )
 
-    def _who(self) -> str:
+    def _describe_process(self) -> str:
         pid = self.pid()
         return f"pid {pid}" if pid else "no pid to be seen: does it run in another container?"

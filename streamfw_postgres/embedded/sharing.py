@@ -23,120 +23,129 @@ import time
 from collections.abc import Callable, Generator
 from pathlib import Path
 
-from .processes import lives
-from .steps import POLL, EmbeddedError, Steps, lock_file, try_lock
+from .processes import is_alive
+from .steps import POLL_SECONDS, EmbeddedError, Steps, open_lock_file, try_lock
 
 
-class Shared:
+class ServerUser:
     """One user of the server in `directory`. Use it once: `join`, then `leave`.
 
-    `patience`: seconds to wait for another user that is joining or leaving. `mode`: of the directory, if it has to be
+    `timeout`: seconds to wait for another user that is joining or leaving. `mode`: of the directory, if it has to be
     created.
     """
 
-    def __init__(self, directory: Path, *, patience: float = 240.0, mode: int = 0o700) -> None:
+    def __init__(self, directory: Path, *, timeout: float = 240.0, mode: int = 0o700) -> None:
         self._directory = directory
-        self._patience = patience
+        self._timeout = timeout
         self._mode = mode
-        self._use: int | None = None
-        self._name: Path | None = None
+        self._users_lock_fd: int | None = None  # None unless this user has joined
+        self._user_file: Path | None = None  # its file in ``users/``
 
     def join(self, start: Callable[[], Steps]) -> Steps:
         """Become a user. Runs `start` while nobody else can join or leave.
 
         Call `leave` even if this has raised, because `start` may have ended half way.
         """
-        turn = yield from self._turn()
+        start_lock_fd = yield from self._take_start_lock()
         try:
-            self._use = yield from self._lock(self._directory / "users.lock", fcntl.LOCK_SH)
-            self._name = self._register()
+            self._users_lock_fd = yield from self._take_lock(self._directory / "users.lock", fcntl.LOCK_SH)
+            self._user_file = self._register()
             yield from start()
         finally:
-            _release(turn)
+            _unlock_and_close(start_lock_fd)
 
-    def again(self, start: Callable[[], Steps]) -> Steps:
+    def run_start_again(self, start: Callable[[], Steps]) -> Steps:
         """Run `start` again, as a user that has joined, while nobody else can join or leave."""
-        turn = yield from self._turn()
+        start_lock_fd = yield from self._take_start_lock()
         try:
             yield from start()
         finally:
-            _release(turn)
+            _unlock_and_close(start_lock_fd)
 
     def leave(self, stop: Callable[[], Steps]) -> Steps:
         """Stop being a user. Runs `stop` if there is no other. Does nothing if this user has never joined."""
-        use = self._use
-        self._use = None
-        if use is None:
+        users_lock_fd = self._users_lock_fd
+        self._users_lock_fd = None
+        if users_lock_fd is None:
             return
         try:
-            turn = yield from self._turn()
+            start_lock_fd = yield from self._take_start_lock()
             try:
-                if self._name is not None:
-                    self._name.unlink(missing_ok=True)
-                if try_lock(use, fcntl.LOCK_EX):
+                if self._user_file is not None:
+                    self._user_file.unlink(missing_ok=True)
+                if try_lock(users_lock_fd, fcntl.LOCK_EX):
                     yield from stop()
             finally:
-                _release(turn)
+                _unlock_and_close(start_lock_fd)
         finally:
-            _release(use)
+            _unlock_and_close(users_lock_fd)
 
-    def users(self) -> list[int]:
+    def user_pids(self) -> list[int]:
         """Return the pids of the current users, including this one."""
-        return sorted(pid for pid, _ in self._registered() if lives(pid))
+        return sorted(pid for pid, _ in self._read_user_files() if is_alive(pid))
 
     def _register(self) -> Path:
-        names = self._directory / "users"
-        names.mkdir(mode=0o700, exist_ok=True)
-        for pid, name in self._registered():
-            if not lives(pid):
-                name.unlink(missing_ok=True)
-        name = names / f"{os.getpid()}-{secrets.token_hex(4)}"
-        name.touch(mode=0o600)
-        return name
+        """Create this user's file in ``users/``, and remove those of processes that have ended."""
+        users_directory = self._directory / "users"
+        users_directory.mkdir(mode=0o700, exist_ok=True)
+        for pid, user_file in self._read_user_files():
+            if not is_alive(pid):
+                user_file.unlink(missing_ok=True)
+        user_file = users_directory / f"{os.getpid()}-{secrets.token_hex(4)}"
+        user_file.touch(mode=0o600)
+        return user_file
 
-    def _registered(self) -> list[tuple[int, Path]]:
+    def _read_user_files(self) -> list[tuple[int, Path]]:
+        """Return the pid and the path of each file in ``users/``."""
         try:
-            names = list((self._directory / "users").iterdir())
+            user_files = list((self._directory / "users").iterdir())
         except FileNotFoundError:
             return []
-        found = ((name.name.partition("-")[0], name) for name in names)
-        return [(int(pid), name) for pid, name in found if pid.isdecimal()]
+        pids_and_files = ((user_file.name.partition("-")[0], user_file) for user_file in user_files)
+        return [(int(pid), user_file) for pid, user_file in pids_and_files if pid.isdecimal()]
 
-    def _turn(self) -> Generator[float, None, int]:
-        turn = yield from self._lock(self._directory / "start.lock", fcntl.LOCK_EX)
-        os.ftruncate(turn, 0)
-        os.pwrite(turn, b"%d\n" % os.getpid(), 0)
-        return turn
+    def _take_start_lock(self) -> Generator[float, None, int]:
+        """Take ``start.lock``, write our pid into it, and return its file descriptor."""
+        start_lock_fd = yield from self._take_lock(self._directory / "start.lock", fcntl.LOCK_EX)
+        os.ftruncate(start_lock_fd, 0)
+        os.pwrite(start_lock_fd, b"%d\n" % os.getpid(), 0)
+        return start_lock_fd
 
-    def _lock(self, path: Path, kind: int) -> Generator[float, None, int]:
-        end = time.monotonic() + self._patience
+    def _take_lock(self, path: Path, operation: int) -> Generator[float, None, int]:
+        """Wait for an flock on `path`, and return its file descriptor. Raises `EmbeddedError` after the timeout."""
+        deadline = time.monotonic() + self._timeout
         while True:
             self._directory.mkdir(mode=self._mode, parents=True, exist_ok=True)
-            fd = lock_file(path)
+            fd = open_lock_file(path)
             try:
-                while not try_lock(fd, kind):
-                    if time.monotonic() > end:
-                        raise EmbeddedError(self._too_long(path, fd))
-                    yield POLL
+                while not try_lock(fd, operation):
+                    if time.monotonic() > deadline:
+                        raise EmbeddedError(self._timeout_text(path, fd))
+                    yield POLL_SECONDS
             except BaseException:
                 os.close(fd)
                 raise
-            if _is_at(fd, path):
+            if _is_same_file(fd, path):
                 return fd
             os.close(fd)  # the directory was deleted meanwhile, so this lock is useless
 
-    def _too_long(self, path: Path, fd: int) -> str:
+    def _timeout_text(self, path: Path, fd: int) -> str:
         holder = os.pread(fd, 32, 0).decode(errors="replace").strip()
-        who = f"process {holder}" if path.name == "start.lock" and holder else f"one of the processes {self.users()}"
-        return f"{path} was held by {who} for more than {self._patience:g} s: end that process, or wait and try again"
+        holder_text = (
+            f"process {holder}" if path.name == "start.lock" and holder else f"one of the processes {self.user_pids()}"
+        )
+        return (
+            f"{path} was held by {holder_text} for more than {self._timeout:g} s: end that process, or "
+            "wait and try again"
+        )
 
 
-def _release(fd: int) -> None:
+def _unlock_and_close(fd: int) -> None:
     fcntl.flock(fd, fcntl.LOCK_UN)  # closing alone would leave the lock with a copy in a forked child
     os.close(fd)
 
 
-def _is_at(fd: int, path: Path) -> bool:
+def _is_same_file(fd: int, path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(fd), os.stat(path))
     except FileNotFoundError:

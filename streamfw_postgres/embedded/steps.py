@@ -22,7 +22,7 @@ from streamfw.errors import BrokerRefused
 
 Steps: TypeAlias = Generator[float, None, None]
 
-POLL = 0.005
+POLL_SECONDS = 0.005
 """Seconds between two checks of a lock or a server's state."""
 
 
@@ -50,15 +50,15 @@ async def run_async(steps: Steps) -> None:
             await anyio.to_thread.run_sync(steps.close, limiter=limiter)
 
 
-def lock_file(path: Path) -> int:
+def open_lock_file(path: Path) -> int:
     """Open a lock file, created with mode 0600. Child processes do not inherit it."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def try_lock(fd: int, kind: int) -> bool:
+def try_lock(fd: int, operation: int) -> bool:
     """Try to take the flock (`fcntl.LOCK_SH` or `LOCK_EX`), and return whether that worked."""
     try:
-        fcntl.flock(fd, kind | fcntl.LOCK_NB)
+        fcntl.flock(fd, operation | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

@@ -1,4 +1,4 @@
-"""Reads the facts about a table that Debezium's events contain and the log lacks."""
+"""Reads the facts about a table that Debezium's events contain and the write-ahead log lacks."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ from typing import Final, NamedTuple
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.pgoutput import Relation
 
-_TYPES: Final = """
+# $1 oids. Returns these types, and those that they are domains or arrays of, with the fields of `SqlType`.
+_TYPES_SQL: Final = """
 with recursive used (oid) as (
   select unnest($1::oid[])
   union select greatest(t.typbasetype, t.typelem) from used join pg_type t using (oid))
 select oid, typname::text, typbasetype, typtypmod, case when typinput = 'array_in'::regproc then typelem else 0 end,
   (select string_agg(enumlabel, ',' order by enumsortorder) from pg_enum where enumtypid = t.oid), typtype = 'c'
 from used join pg_type t using (oid)"""
-_COLUMNS: Final = """
+# $1 the table's oid. Returns each column's name, whether it is ``not null``, and its default.
+_COLUMNS_SQL: Final = """
 select attname::text, attnotnull or t.typnotnull, pg_get_expr(adbin, adrelid)
 from pg_attribute join pg_type t on t.oid = atttypid
 left join pg_attrdef on adrelid = attrelid and adnum = attnum and attgenerated = ''
 where attrelid = $1 and attnum > 0"""
-_KEYS: Final = """
+# $1 the table's oid. Returns the columns of each plain unique index, the primary key first.
+_UNIQUE_KEYS_SQL: Final = """
 select array(select attname::text from unnest(indkey[:indnkeyatts - 1]) with ordinality k (number, place)
   join pg_attribute on attrelid = indrelid and attnum = number order by place)
 from pg_index where indrelid = $1 and indisunique and indisvalid and indexprs is null and indpred is null
@@ -38,8 +41,13 @@ class SqlType(NamedTuple):
 
 
 class TableFacts(NamedTuple):
-    """A table as it is now, with the names in the log. `required`: its ``not null`` columns. `defaults`: in SQL. `key`:
-    in its index's order."""
+    """A table as it is now, but with the names that its columns have in the log.
+
+    - `types`: the types of its columns, by oid.
+    - `required`: its ``not null`` columns.
+    - `defaults`: the SQL of each column's default.
+    - `key`: the columns of its key, in the order of the index.
+    """
 
     database: str
     types: dict[int, SqlType]
@@ -48,17 +56,25 @@ class TableFacts(NamedTuple):
     key: list[str]
 
 
-async def read_facts(sql: DedicatedConnection, relation: Relation) -> TableFacts:
-    """Ask the catalog. Raises `BrokerError`."""
-    types = await sql.fetch(_TYPES, [column.type_oid for column in relation.columns])
-    then = {today: name for name, today in relation.today.items()}  # the names in the log
-    columns = [(then[name], *rest) for name, *rest in await sql.fetch(_COLUMNS, relation.oid) if name in then]
+async def read_table_facts(connection: DedicatedConnection, relation: Relation) -> TableFacts:
+    """Read the facts about a table from the catalog. Raises `BrokerError`."""
+    types = await connection.fetch(_TYPES_SQL, [column.type_oid for column in relation.columns])
+    # By the column's current name.
+    logged_names = {current_name: name for name, current_name in relation.current_names.items()}
+    columns = [
+        (logged_names[name], *rest)
+        for name, *rest in await connection.fetch(_COLUMNS_SQL, relation.oid)
+        if name in logged_names
+    ]
     # A key is of use only if the log has it for deletes.
-    logged = set(relation.key) or {column.name for column in relation.columns}
-    keys = [[then.get(name, "") for name in names] for (names,) in await sql.fetch(_KEYS, relation.oid)]
-    keys = [names for names in keys if logged.issuperset(names)]
+    logged_key_columns = set(relation.key) or {column.name for column in relation.columns}
+    keys = [
+        [logged_names.get(name, "") for name in names]
+        for (names,) in await connection.fetch(_UNIQUE_KEYS_SQL, relation.oid)
+    ]
+    keys = [names for names in keys if logged_key_columns.issuperset(names)]
     return TableFacts(
-        await sql.value("select current_database()::text"),
+        await connection.value("select current_database()::text"),
         {oid: SqlType(*rest) for oid, *rest in types},
         {name for name, required, _ in columns if required},
         {name: default for name, _, default in columns if default},

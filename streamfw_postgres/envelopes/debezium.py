@@ -1,4 +1,4 @@
-"""The envelope ``debezium``: keys, headers and events as from Debezium 3.7 with Connect's JSON converter."""
+"""The envelope ``debezium``: keys, headers and events as from Debezium 3.7 with Kafka Connect's JSON converter."""
 
 from __future__ import annotations
 
@@ -15,40 +15,40 @@ import msgspec
 from streamfw.debezium.values import decimal_text
 from streamfw.message import TOMBSTONE, Headers, Message
 from streamfw_postgres.wal.pgoutput import ChangedRow, Relation, Transaction
-from streamfw_postgres.wal.row_json import JsonColumn, RowJson, json_object, literal
+from streamfw_postgres.wal.row_json import JsonColumn, RowJson, json_literal, json_object
 from streamfw_postgres.wal.rows import key_of
 from streamfw_postgres.wal.values import Writer
 
 from .catalog import TableFacts
-from .debezium_types import STRING, Decimals, Schema, connect_type, default_of, named, schema, struct_of
-from .forms import INSERTS, Part
+from .debezium_types import STRING, Decimals, Schema, connect_type, default_of, logical_type, schema, struct_of
+from .forms import INSERT_OPERATIONS, MessageContent
 
 _encode: Final = msgspec.json.encode
-_RUN: Final = str(uuid.uuid4())
-_TEXT = schema("string")
-_LONG = schema("int64")
-_MAYBE_TEXT = schema("string", True)
-_MAYBE_LONG = schema("int64", True)
-_SNAPSHOTS: Final = "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental"
-_SOURCE: Final = struct_of(
-    version=_TEXT,
-    connector=_TEXT,
-    name=_TEXT,
-    ts_ms=_LONG,
-    snapshot=named(_MAYBE_TEXT, "data.Enum", parameters={"allowed": _SNAPSHOTS}, default="false"),
-    db=_TEXT,
-    sequence=_MAYBE_TEXT,
-    ts_us=_MAYBE_LONG,
-    ts_ns=_MAYBE_LONG,
-    schema=_TEXT,
-    table=_TEXT,
-    txId=_MAYBE_LONG,
-    lsn=_MAYBE_LONG,
-    xmin=_MAYBE_LONG,
-    origin=_MAYBE_TEXT,
-    origin_lsn=_MAYBE_LONG,
+_RUN_ID: Final = str(uuid.uuid4())
+_TEXT_SCHEMA = schema("string")
+_LONG_SCHEMA = schema("int64")
+_OPTIONAL_TEXT = schema("string", True)
+_OPTIONAL_LONG = schema("int64", True)
+_SNAPSHOT_VALUES: Final = "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental"
+_SOURCE_SCHEMA: Final = struct_of(
+    version=_TEXT_SCHEMA,
+    connector=_TEXT_SCHEMA,
+    name=_TEXT_SCHEMA,
+    ts_ms=_LONG_SCHEMA,
+    snapshot=logical_type(_OPTIONAL_TEXT, "data.Enum", parameters={"allowed": _SNAPSHOT_VALUES}, default="false"),
+    db=_TEXT_SCHEMA,
+    sequence=_OPTIONAL_TEXT,
+    ts_us=_OPTIONAL_LONG,
+    ts_ns=_OPTIONAL_LONG,
+    schema=_TEXT_SCHEMA,
+    table=_TEXT_SCHEMA,
+    txId=_OPTIONAL_LONG,
+    lsn=_OPTIONAL_LONG,
+    xmin=_OPTIONAL_LONG,
+    origin=_OPTIONAL_TEXT,
+    origin_lsn=_OPTIONAL_LONG,
 )
-_BLOCK: Final = struct_of(id=_TEXT, total_order=_LONG, data_collection_order=_LONG)
+_TRANSACTION_SCHEMA: Final = struct_of(id=_TEXT_SCHEMA, total_order=_LONG_SCHEMA, data_collection_order=_LONG_SCHEMA)
 
 
 class DebeziumOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,166 +83,195 @@ class DebeziumOptions(msgspec.Struct, frozen=True, kw_only=True):
     null_as_default: bool = False
 
 
-class DebeziumForm:
-    """The events of one table."""
+class DebeziumEncoder:
+    """Encodes the changes of one table as Debezium's events.
+
+    For speed, an event is joined from pieces of JSON that are prepared once per table or transaction. An *image* is the
+    list of a row's values before or after a change.
+    """
 
     def __init__(self, relation: Relation, facts: TableFacts, options: DebeziumOptions) -> None:
         self._options = options
         self._key_names = facts.key
-        self._fields: dict[str, Schema] = {}
-        self._key_only: list[JsonColumn] = []  # for an old row of which the log has only the key
-        self.left_out: list[str] = []
+        self._field_schemas: dict[str, Schema] = {}  # by column
+        self._key_only_columns: list[JsonColumn] = []  # for an old row of which the log has only the key
+        self.omitted_columns: list[str] = []
         """The columns whose types Debezium does not know."""
-        columns = self._columns(relation, facts)
-        key = [columns[name]._replace(write=_as_java(columns[name].write, self._fields[name])) for name in facts.key]
+        columns = self._build_columns(relation, facts)
+        key = [
+            columns[name]._replace(write=_jackson_writer(columns[name].write, self._field_schemas[name]))
+            for name in facts.key
+        ]
         self._json = RowJson(list(columns.values()), key)
-        self._inserted = self._json.inserted
-        self._struct_key = options.key == "struct" and bool(key)
+        self._encode_inserted = self._json.insert_reader  # returns the JSON of an inserted row and of its key
+        self._has_struct_key = options.key == "struct" and bool(key)
         context = {
             "connectorLogicalName": options.prefix or "",
             "taskId": "0",
             "connectorName": "postgresql",
-            "runId": _RUN,
+            "runId": _RUN_ID,
         }
         self._headers = Headers({f"__debezium.context.{name}": value for name, value in context.items()})
-        self._names = tuple(map(_encode, (options.prefix, facts.database, relation.schema, relation.table)))
-        self._head = b'{"before":'
-        self._tail = b""
-        self._key_template = b"%b"
+        self._encoded_names = tuple(map(_encode, (options.prefix, facts.database, relation.schema, relation.table)))
+        self._head = b'{"before":'  # the JSON of an event up to its old row
+        self._tail = b""  # closes the wrapper of an event that has a schema
+        self._key_template = b"%b"  # wraps the JSON of a key
         if options.schemas:
             self._add_schemas(f"{options.prefix}.{relation.schema}.{relation.table}")
-        self._transaction: Transaction | None = None
-        self._pieces = (b"", b"", b"", b"")
+        self._transaction: Transaction | None = None  # the one that `_transaction_pieces` were made for
+        self._transaction_pieces = (b"", b"", b"", b"")  # the JSON between the values that differ for each event
 
-    def _columns(self, relation: Relation, facts: TableFacts) -> dict[str, JsonColumn]:
+    def _build_columns(self, relation: Relation, facts: TableFacts) -> dict[str, JsonColumn]:
+        """Return how each column is written, by name.
+
+        Also fill `_field_schemas`, `_key_only_columns` and `omitted_columns`.
+        """
         options = self._options
         columns = {}
-        for place, column in enumerate(relation.columns):
+        for index, column in enumerate(relation.columns):
             name = column.name
-            kind = connect_type(facts.types, column.type_oid, column.modifier, options.decimals)
-            if kind is None:
+            column_type = connect_type(facts.types, column.type_oid, column.modifier, options.decimals)
+            if column_type is None:
                 if not options.unknown_types and name not in facts.key:
-                    self.left_out.append(name)
+                    self.omitted_columns.append(name)
                     continue
-                kind = STRING if options.schemas else STRING._replace(write=relation.types[place].json)
-            default = default_of(kind, facts.defaults.get(name))
-            required = name in facts.required
-            self._fields[name] = kind.schema | {"optional": kind.schema["optional"] or not required}
+                column_type = STRING if options.schemas else STRING._replace(write=relation.types[index].json)
+            default = default_of(column_type, facts.defaults.get(name))
+            is_required = name in facts.required
+            self._field_schemas[name] = column_type.schema | {
+                "optional": column_type.schema["optional"] or not is_required
+            }
             if default:
-                self._fields[name]["default"] = msgspec.Raw(default)
-            null = default if default and options.null_as_default else b"null"
-            columns[name] = JsonColumn(place, _encode(name), kind.write, null, kind.unchanged)
-            self._key_only.append(columns[name]._replace(null=default or (kind.zero if required else b"null")))
+                self._field_schemas[name]["default"] = msgspec.Raw(default)
+            null_json = default if default and options.null_as_default else b"null"
+            columns[name] = JsonColumn(index, _encode(name), column_type.write, null_json, column_type.unchanged_json)
+            self._key_only_columns.append(
+                columns[name]._replace(null=default or (column_type.zero_json if is_required else b"null"))
+            )
         return columns
 
     def _add_schemas(self, name: str) -> None:
-        row = struct_of(**self._fields) | {"optional": True, "name": f"{name}.Value"}
+        """Wrap events and keys into ``{"schema": .., "payload": ..}``. `name` is the prefix of the schemas' names."""
+        row = struct_of(**self._field_schemas) | {"optional": True, "name": f"{name}.Value"}
         event = struct_of(
             before=row,
             after=row,
-            source=named(_SOURCE, "connector.postgresql.Source"),
-            transaction=_BLOCK | {"optional": True, "name": "event.block", "version": 1},
-            op=_TEXT,
-            ts_ms=_MAYBE_LONG,
-            ts_us=_MAYBE_LONG,
-            ts_ns=_MAYBE_LONG,
+            source=logical_type(_SOURCE_SCHEMA, "connector.postgresql.Source"),
+            transaction=_TRANSACTION_SCHEMA | {"optional": True, "name": "event.block", "version": 1},
+            op=_TEXT_SCHEMA,
+            ts_ms=_OPTIONAL_LONG,
+            ts_us=_OPTIONAL_LONG,
+            ts_ns=_OPTIONAL_LONG,
         ) | {"name": f"{name}.Envelope", "version": 2}
-        key = struct_of(**{one: self._fields[one] for one in self._key_names}) | {"name": f"{name}.Key"}
+        key = struct_of(**{column: self._field_schemas[column] for column in self._key_names}) | {"name": f"{name}.Key"}
         self._head = b'{"schema":%b,"payload":{"before":' % _encode(event)
         self._tail = b"}"
-        self._key_template = b'{"schema":%b,"payload":%%b}' % literal(key)
+        self._key_template = b'{"schema":%b,"payload":%%b}' % json_literal(key)
 
-    def messages(self, row: ChangedRow, change: Message) -> Sequence[Part]:
+    def encode(self, row: ChangedRow, change: Message) -> Sequence[MessageContent]:
         """Return the messages of a change. A new key becomes a delete and an insert."""
         if row.transaction is not self._transaction:
-            self._begin(row)
+            self._prepare_transaction(row)
         headers = self._headers
-        if row.operation in INSERTS:
-            after, key = self._inserted(row.data)
-            event = self._event(row, b"c" if row.operation == "insert" else b"r", b"null", after)
-            return (((self._key_template % key).decode() if self._struct_key else change.key, event, headers),)
+        if row.operation in INSERT_OPERATIONS:
+            after, key = self._encode_inserted(row.data)
+            event = self._encode_event(row, b"c" if row.operation == "insert" else b"r", b"null", after)
+            return (((self._key_template % key).decode() if self._has_struct_key else change.key, event, headers),)
         if row.operation == "truncate":
-            return ((None, self._event(row, b"t", b"null", b"null"), headers),) if self._options.truncates else ()
-        old, new = row.images()
-        before = json_object(self._json.columns if row.has_old_row else self._key_only, old)
-        if new is None:
-            return self._deleted(row, self._key(row, old), before, headers)
-        after = json_object(self._json.columns, new)
-        new_key = self._key(row, new)
-        if old is None or (old_key := self._key(row, old)) == new_key:
-            return ((new_key, self._event(row, b"u", before, after), headers),)
+            return (
+                ((None, self._encode_event(row, b"t", b"null", b"null"), headers),) if self._options.truncates else ()
+            )
+        old_image, new_image = row.images()
+        before = json_object(self._json.columns if row.has_old_row else self._key_only_columns, old_image)
+        if new_image is None:
+            return self._delete_messages(row, self._encode_key(row, old_image), before, headers)
+        after = json_object(self._json.columns, new_image)
+        new_key = self._encode_key(row, new_image)
+        if old_image is None or (old_key := self._encode_key(row, old_image)) == new_key:
+            return ((new_key, self._encode_event(row, b"u", before, after), headers),)
         return (
-            *self._deleted(row, old_key, before, self._with_key("newkey", new)),
-            (new_key, self._event(row, b"c", b"null", after), self._with_key("oldkey", old)),
+            *self._delete_messages(row, old_key, before, self._headers_with_key("newkey", new_image)),
+            (new_key, self._encode_event(row, b"c", b"null", after), self._headers_with_key("oldkey", old_image)),
         )
 
-    def _key(self, row: ChangedRow, image: list[Any] | None) -> str | None:
-        if self._struct_key:
+    def _encode_key(self, row: ChangedRow, image: list[Any] | None) -> str | None:
+        if self._has_struct_key:
             return (self._key_template % json_object(self._json.key, image)).decode()
         return key_of(row, image)
 
-    def _deleted(self, row: ChangedRow, key: str | None, before: bytes, headers: Headers) -> Sequence[Part]:
-        event = key, self._event(row, b"d", before, b"null"), headers
+    def _delete_messages(
+        self, row: ChangedRow, key: str | None, before: bytes, headers: Headers
+    ) -> Sequence[MessageContent]:
+        """Return the event of a delete, and a tombstone if the row has a key."""
+        event = key, self._encode_event(row, b"d", before, b"null"), headers
         return (event,) if key is None else (event, (key, TOMBSTONE, headers))
 
-    def _with_key(self, header: str, image: list[Any]) -> Headers:
+    def _headers_with_key(self, header: str, image: list[Any]) -> Headers:
+        """Return the headers for one half of a change of key, with the other half's key in ``__debezium.HEADER``."""
         pairs = zip(self._key_names, self._json.key, strict=True)
-        columns = [one._replace(write=_in_header(one.write, self._fields[name])) for name, one in pairs]
+        columns = [
+            column._replace(write=_header_writer(column.write, self._field_schemas[name])) for name, column in pairs
+        ]
         return Headers.of(((f"__debezium.{header}", json_object(columns, image)), *self._headers.pairs))
 
-    def _begin(self, row: ChangedRow) -> None:
+    def _prepare_transaction(self, row: ChangedRow) -> None:
         """Write the pieces that the events of a transaction share."""
         transaction = row.transaction
         self._transaction = transaction
-        prefix, database, namespace, table = self._names
-        committed = round(transaction.committed_at * 10**6)
-        now = time.time_ns()
-        copied = row.operation == "snapshot"
-        previous = b'\\"%d\\"' % transaction.previous if transaction.previous and not copied else b"null"
-        self._pieces = (
+        prefix, database, namespace, table = self._encoded_names
+        committed_micros = round(transaction.committed_at * 10**6)
+        now_nanos = time.time_ns()
+        is_snapshot = row.operation == "snapshot"
+        previous = b'\\"%d\\"' % transaction.previous_end if transaction.previous_end and not is_snapshot else b"null"
+        self._transaction_pieces = (
             b',"source":{"version":"3.7.0.Final","connector":"postgresql","name":%b,"ts_ms":%d,"snapshot":"%b",'
             b'"db":%b,"sequence":"[%b,\\"'
-            % (prefix, committed // 1000, b"true" if copied else b"false", database, previous),
+            % (prefix, committed_micros // 1000, b"true" if is_snapshot else b"false", database, previous),
             b'\\"]","ts_us":%d,"ts_ns":%d000,"schema":%b,"table":%b,"txId":%d,"lsn":'
-            % (committed, committed, namespace, table, transaction.xid),
+            % (committed_micros, committed_micros, namespace, table, transaction.xid),
             b',"xmin":null,"origin":%b,"origin_lsn":%b},"transaction":null,"op":"'
             % (_encode(transaction.origin), _encode(transaction.origin_lsn)),
-            b'","ts_ms":%d,"ts_us":%d,"ts_ns":%d}%b' % (now // 10**6, now // 1000, now, self._tail),
+            b'","ts_ms":%d,"ts_us":%d,"ts_ns":%d}%b' % (now_nanos // 10**6, now_nanos // 1000, now_nanos, self._tail),
         )
 
-    def _event(self, row: ChangedRow, code: bytes, before: bytes, after: bytes) -> bytes:
-        source, table, origin, times = self._pieces
+    def _encode_event(self, row: ChangedRow, operation_code: bytes, before: bytes, after: bytes) -> bytes:
+        source, table, origin, times = self._transaction_pieces
         lsn = _encode(row.lsn or row.transaction.lsn)
-        return b"".join((self._head, before, b',"after":', after, source, lsn, table, lsn, origin, code, times))
+        return b"".join(
+            (self._head, before, b',"after":', after, source, lsn, table, lsn, origin, operation_code, times)
+        )
 
 
-_ESCAPED: Final = re.compile(rb"\\\\|\\u....|[\xf0-\xf4]...")
+# An escaped backslash, an escaped code point, or a character of four bytes in UTF-8.
+_JAVA_ESCAPE_PATTERN: Final = re.compile(rb"\\\\|\\u....|[\xf0-\xf4]...")
 
 
-def _as_java(write: Writer, field: Schema) -> Writer:
+def _jackson_writer(write: Writer, field: Schema) -> Writer:
     """Return a writer with the spelling of Jackson, because the bytes of a key decide its partition."""
     if field["type"] == "string" and field.get("name") != "io.debezium.data.Uuid":
-        return lambda raw: _ESCAPED.sub(_java_escape, write(raw))
+        return lambda raw: _JAVA_ESCAPE_PATTERN.sub(_java_escape, write(raw))
     return (lambda raw: _java_float(write(raw))) if field["type"] in ("float", "double") else write
 
 
-def _java_escape(found: re.Match[bytes]) -> bytes:
-    escape = found[0] if found[0].isascii() else json.dumps(found[0].decode())[1:-1].encode()
+def _java_escape(match: re.Match[bytes]) -> bytes:
+    """Return the escape in upper case, as Jackson writes it. A character of four bytes becomes a surrogate pair."""
+    escape = match[0] if match[0].isascii() else json.dumps(match[0].decode())[1:-1].encode()
     return escape.upper().replace(b"U", b"u")
 
 
 def _java_float(text: bytes) -> bytes:
+    """Return a number as Java prints it: with an exponent below 0.001 and from 10,000,000 on."""
     if text.startswith(b'"') or not float(text) or 1e-3 <= abs(float(text)) < 1e7:
         return text
     digits, _, exponent = f"{Decimal(text.decode()).normalize():E}".partition("E")
     return f"{digits}{'' if '.' in digits else '.0'}E{int(exponent)}".encode()
 
 
-def _in_header(write: Writer, field: Schema) -> Writer:
+def _header_writer(write: Writer, field: Schema) -> Writer:
     """Return a writer with the spelling of Connect's header converter, which is not quite JSON."""
     parameters = field.get("parameters")
 
-    def written(raw: bytes) -> bytes:
+    def write_for_header(raw: bytes) -> bytes:
         value = msgspec.json.decode(text := write(raw))
         if not isinstance(value, str):
             return text
@@ -250,4 +279,4 @@ def _in_header(write: Writer, field: Schema) -> Writer:
             return decimal_text(value, int(parameters["scale"])).encode()
         return b'"%b"' % value.replace("\\", "\\\\").replace('"', '\\"').encode()
 
-    return written
+    return write_for_header

@@ -1,1 +1,1 @@
-"""The marks of the inbox."""
+"""The inbox's *marks* in Postgres: its records of handled messages, by which it recognizes duplicates."""

@@ -1,4 +1,8 @@
-"""Marks of handled messages, in the table of the inbox."""
+"""The inbox on Postgres: the marks by which subscribers recognise duplicate messages.
+
+A *mark* is a row that says that a consumer, which is one subscriber, has handled a message. A *claim* is a mark of
+unfinished work. It has an owner, and expires unless that owner renews it. The SQL is in `InboxStatements`.
+"""
 
 from __future__ import annotations
 
@@ -12,76 +16,87 @@ from streamfw.broker import UnitOfWork
 from streamfw.brokerkit.combining import Combined
 from streamfw.contracts.store.marks import MarkId, Marks, MarkStore, owner_name
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.access import Access
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.store.transaction import PostgresUnit
 
-from .early import EarlyMarks, Wanted
-from .status import InboxStatus, read_inbox
+from .early import EarlyMarks, MarkRow
+from .status import InboxStatus, read_inbox_status
 from .tables import INBOX, InboxStatements
 
 __all__ = ["PostgresMarkStore", "PostgresMarks"]
 
-_STEP = 2_000  # marks that one statement removes
-Mark: TypeAlias = tuple[str, str]
+_PRUNE_BATCH_SIZE = 2_000  # marks that one statement removes
+MarkKey: TypeAlias = tuple[str, str]
 """A consumer and a message id."""
-_LONGEST = 600  # characters that always fit into the index
+_MAX_KEY_LENGTH = 600  # characters of consumer and message id that always fit into the index
 
 
 class PostgresMarks(Marks):
-    """See `Marks`. `ready` checks the table before the first statement.
+    """Reads and writes the table of the inbox. See `Marks` for the rules.
 
-    The statements of one consumer's handlers are combined, except in their own transactions. Each such statement has
-    its own `role`, so that a locked mark delays no other consumer. `renewing` has the session for renewals.
+    Concurrent calls of one consumer's handlers are combined into one statement, except in their own transactions.
+
+    - `new_connection`: returns a connection. Each combined statement has its own, so that a locked mark delays no other
+      consumer.
+    - `renewal_connection`: has the session for renewals.
+    - `require_table`: checks the table before the first statement.
     """
 
     tagged = True
 
     def __init__(
         self,
-        role: Callable[[], DedicatedConnection],
-        renewing: SharedConnection,
+        new_connection: Callable[[], DedicatedConnection],
+        renewal_connection: SharedConnection,
         schema: str,
-        ready: Callable[[], Awaitable[None]],
+        require_table: Callable[[], Awaitable[None]],
     ) -> None:
-        self._role = role
-        self._ready = ready
-        self._renewing = renewing
+        self._new_connection = new_connection
+        self._require_table = require_table
+        self._renewal_connection = renewal_connection
         names = ("ADD", "KNOWN", "PROBE", "TAKEN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
-        early = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "AFTER_ACK", "WITH_ACK", "INSERTED", "UNMARK")
-        self._sql = {name: placed(getattr(InboxStatements, name), schema) for name in (*names, *early)}
-        self._combined: dict[tuple[str, str], Combined[Wanted, float | None]] = {}
+        early_names = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "AFTER_ACK", "WITH_ACK", "INSERTED", "UNMARK")
+        self._sql = {name: with_schema(getattr(InboxStatements, name), schema) for name in (*names, *early_names)}
+        self._combined: dict[tuple[str, str], Combined[MarkRow, float | None]] = {}  # by statement name and consumer
 
-    def _together(self, name: str, consumer: str) -> Combined[Wanted, float | None]:
-        if (name, consumer) not in self._combined:
-            self._combined[name, consumer] = Combined(partial(_answers, self._role().fetch, self._sql[name]))
-        return self._combined[name, consumer]
+    def _combined_statement(self, statement_name: str, consumer: str) -> Combined[MarkRow, float | None]:
+        """Return the callable that runs one statement for all concurrent calls of a consumer."""
+        if (statement_name, consumer) not in self._combined:
+            self._combined[statement_name, consumer] = Combined(
+                partial(_fetch_results, self._new_connection().fetch, self._sql[statement_name])
+            )
+        return self._combined[statement_name, consumer]
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
         """See `Marks.add`."""
-        await self._ready()
-        wanted = list(dict.fromkeys(ids))
+        await self._require_table()
+        unique_ids = list(dict.fromkeys(ids))
         if unit is None:
-            added = await self._together("ADD", consumer)(_rows(consumer, wanted))
+            added = await self._combined_statement("ADD", consumer)(_parameter_rows(consumer, unique_ids))
         elif not isinstance(unit, PostgresUnit):
             raise BrokerRefused("the inbox cannot use this transaction: it is not one of this Postgres broker")
         else:
-            rows = _rows(consumer, wanted)
-            early = unit.terms.marks
-            known = early.answers(rows) if isinstance(early, EarlyMarks) else None
+            rows = _parameter_rows(consumer, unique_ids)
+            early_marks = unit.terms.marks
+            early_results = early_marks.known_results(rows) if isinstance(early_marks, EarlyMarks) else None
             try:
-                added = await _answers(unit.link.fetch, self._sql["ADD"], rows, known)
+                added = await _fetch_results(unit.link.fetch, self._sql["ADD"], rows, early_results)
             except DRIVER_ERRORS as error:
-                raise translated(error, "marking a message in the inbox") from error
-        return [one for one, new in zip(wanted, added, strict=True) if new]
+                raise translate_error(error, "marking a message in the inbox") from error
+        return [message_id for message_id, is_new in zip(unique_ids, added, strict=True) if is_new]
 
     def early(self, consumer: str, ids: Sequence[str]) -> EarlyMarks | None:
         """See `Marks.early`. An id that the table might refuse is left to `add`, where it fails only its message."""
-        fit = [one for one in ids if one.isascii() and "\0" not in one and len(consumer) + len(one) <= _LONGEST]
-        rows = _rows(consumer, fit)
+        safe_ids = [
+            message_id
+            for message_id in ids
+            if message_id.isascii() and "\0" not in message_id and len(consumer) + len(message_id) <= _MAX_KEY_LENGTH
+        ]
+        rows = _parameter_rows(consumer, safe_ids)
         rows = [row for row in rows if row[-1] is None]  # the early statements write no former tag
         return EarlyMarks(self._sql, rows) if rows else None
 
@@ -91,101 +106,127 @@ class PostgresMarks(Marks):
 
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
         """See `Marks.known`."""
-        await self._ready()
-        wanted = list(dict.fromkeys(ids))
-        found = await self._together("KNOWN", consumer)(_rows(consumer, wanted))
-        return {one for one, known in zip(wanted, found, strict=True) if known}
+        await self._require_table()
+        unique_ids = list(dict.fromkeys(ids))
+        results = await self._combined_statement("KNOWN", consumer)(_parameter_rows(consumer, unique_ids))
+        return {message_id for message_id, is_handled in zip(unique_ids, results, strict=True) if is_handled}
 
     async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
+        """Return the handled messages among `ids`, after waiting in `unit` for open transactions that have marked them.
+
+        Only an insert can wait for an uncommitted row. So this inserts marks as a probe, and deletes them again.
+        """
         if not isinstance(unit, PostgresUnit):
             return await self.known(consumer, ids)
-        await self._ready()
+        await self._require_table()
         fetch = unit.link.fetch
-        message_ids = sorted({MarkId.of(one).message_id for one in ids})
+        message_ids = sorted({MarkId.of(message_id).message_id for message_id in ids})
         try:
             if inserted := [row[0] for row in await fetch(self._sql["PROBE"], consumer, message_ids)]:
                 await fetch(f"{self._sql['UNMARK']} returning 1", consumer, inserted)
             if len(inserted) == len(message_ids):
                 return ()
-            found = await _answers(fetch, self._sql["KNOWN"], _rows(consumer, ids))
+            results = await _fetch_results(fetch, self._sql["KNOWN"], _parameter_rows(consumer, ids))
         except DRIVER_ERRORS as error:
-            raise translated(error, "looking for a message in the inbox") from error
-        return {one for one, known in zip(ids, found, strict=True) if known}
+            raise translate_error(error, "looking for a message in the inbox") from error
+        return {message_id for message_id, is_handled in zip(ids, results, strict=True) if is_handled}
 
     async def taken(self, consumer: str, owner: str, ids: Sequence[str]) -> Mapping[str, float]:
         """See `Marks.taken`."""
-        await self._ready()
-        wanted = list(dict.fromkeys(ids))
-        found = await self._together("TAKEN", consumer)(_rows(consumer, wanted, owner))
-        return {one: seconds for one, seconds in zip(wanted, found, strict=True) if seconds is not None}
+        await self._require_table()
+        unique_ids = list(dict.fromkeys(ids))
+        results = await self._combined_statement("TAKEN", consumer)(_parameter_rows(consumer, unique_ids, owner))
+        return {
+            message_id: seconds for message_id, seconds in zip(unique_ids, results, strict=True) if seconds is not None
+        }
 
     async def own(self, owner: str) -> None:
         """See `Marks.own`."""
-        await self._ready()
-        await self._role().fetch(self._sql["OWN"], owner)
+        await self._require_table()
+        await self._new_connection().fetch(self._sql["OWN"], owner)
 
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
         """See `Marks.claim`."""
-        self._renewing.serve(lease)
-        await self._ready()
-        wanted = list(dict.fromkeys(ids))
-        found = await self._together("CLAIM", consumer)(_rows(consumer, wanted, owner, lease))
-        taken = {one: seconds for one, seconds in zip(wanted, found, strict=True) if seconds is not None}
-        if any(seconds < 0 for seconds in taken.values()):
+        self._renewal_connection.register_lease(lease)
+        await self._require_table()
+        unique_ids = list(dict.fromkeys(ids))
+        results = await self._combined_statement("CLAIM", consumer)(_parameter_rows(consumer, unique_ids, owner, lease))
+        taken = {
+            message_id: seconds for message_id, seconds in zip(unique_ids, results, strict=True) if seconds is not None
+        }
+        if any(seconds < 0 for seconds in taken.values()):  # see `InboxStatements.CLAIM`: -1 means a replaced owner
             raise BrokerRefused(f"a newer process uses the inbox owner {owner_name(owner)!r}")
         return taken
 
-    async def renew(self, owner: str, lease: float, claims: Collection[Mark]) -> None:
+    async def renew(self, owner: str, lease: float, claims: Collection[MarkKey]) -> None:
         """See `Marks.renew`."""
         if claims:
             consumers, ids = zip(*claims, strict=True)
-            await self._renewing.fetch(self._sql["RENEW"], owner, lease, list(consumers), list(ids))
+            await self._renewal_connection.fetch(self._sql["RENEW"], owner, lease, list(consumers), list(ids))
 
     async def finish(self, consumer: str, ids: Sequence[str], owner: str) -> None:
         """See `Marks.finish`."""
-        await self._together("FINISH", consumer)(_rows(consumer, ids, owner))
+        await self._combined_statement("FINISH", consumer)(_parameter_rows(consumer, ids, owner))
 
     async def release(self, consumer: str, ids: Sequence[str], owner: str) -> None:
         """See `Marks.release`."""
-        await self._together("RELEASE", consumer)(_rows(consumer, ids, owner))
+        await self._combined_statement("RELEASE", consumer)(_parameter_rows(consumer, ids, owner))
 
     async def prune(self, age: float, limit: int) -> int:
         """See `Marks.prune`."""
-        await self._ready()
-        return await self._role().count(self._sql["PRUNE"], age, limit)
+        await self._require_table()
+        return await self._new_connection().count(self._sql["PRUNE"], age, limit)
 
     async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
         """See `Marks.expire`."""
-        await self._ready()
-        return await self._role().count(self._sql["EXPIRE"], age, limit, list(consumers))
+        await self._require_table()
+        return await self._new_connection().count(self._sql["EXPIRE"], age, limit, list(consumers))
 
 
-def _rows(consumer: str, ids: Sequence[str], owner: str = "", lease: float = 0.0) -> list[Wanted]:
+def _parameter_rows(consumer: str, ids: Sequence[str], owner: str = "", lease: float = 0.0) -> list[MarkRow]:
+    """Return one row of statement parameters for each message."""
     return [
-        (consumer, one.message_id, one.tag, one.content, one.copy_of, one.published, one.keep, owner, lease, one.former)
-        for one in map(MarkId.of, ids)
+        (
+            consumer,
+            mark.message_id,
+            mark.tag,
+            mark.content,
+            mark.copy_of,
+            mark.published,
+            mark.keep,
+            owner,
+            lease,
+            mark.former,
+        )
+        for mark in map(MarkId.of, ids)
     ]
 
 
-async def _answers(
+async def _fetch_results(
     fetch: Callable[..., Awaitable[Sequence[Record]]],
     sql: str,
-    rows: Sequence[Wanted],
-    known: dict[Wanted, float | None] | None = None,
+    rows: Sequence[MarkRow],
+    known_results: dict[MarkRow, float | None] | None = None,
 ) -> Sequence[float | None]:
-    """Return the statement's answer for each row, or None. A statement can change a mark only once, so rows of the same
-    mark take turns."""
-    answers = known or {}
-    while turn := {row[:2]: row for row in reversed(rows) if row not in answers}:
-        found = {(r[0], r[1]): r[2] for r in await fetch(sql, *map(list, zip(*turn.values(), strict=True)))}
-        answers.update((row, found.get(mark)) for mark, row in turn.items())
-    return [answers[row] for row in rows]
+    """Run an inbox statement, and return its result for each of `rows`, or None where it has none.
+
+    Rows in `known_results` are not sent. A statement can change a mark only once, so rows of the same mark go into
+    separate statements.
+    """
+    results = known_results or {}
+    while batch := {row[:2]: row for row in reversed(rows) if row not in results}:
+        by_mark = {
+            (record[0], record[1]): record[2]
+            for record in await fetch(sql, *map(list, zip(*batch.values(), strict=True)))
+        }
+        results.update((row, by_mark.get(mark)) for mark, row in batch.items())
+    return [results[row] for row in rows]
 
 
 class PostgresMarkStore(MarkStore):
-    """See `MarkStore`."""
+    """Gives a Postgres connection its marks, and implements the commands that inspect and prune the inbox."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: DatabaseAccess) -> None:
         self._access = access
         self._schema = access.settings.schema
         self._marks: PostgresMarks | None = None
@@ -194,22 +235,25 @@ class PostgresMarkStore(MarkStore):
         """See `MarkStore.marks`."""
         self._access.check_open()
         if self._marks is None:
-            renewing = SharedConnection("inbox", self._access.renewing)
+            renewal_connection = SharedConnection("inbox", self._access.renewal_pool)
             self._marks = PostgresMarks(
-                partial(self._access.shared, "inbox"), renewing, self._schema, partial(self._access.require, INBOX)
+                partial(self._access.new_shared, "inbox"),
+                renewal_connection,
+                self._schema,
+                partial(self._access.require_tables, INBOX),
             )
         return self._marks
 
     async def inbox(self) -> Sequence[InboxStatus]:
-        """Return what the inbox knows of each subscriber. Reads the whole table. Raises `BrokerError`."""
-        await self._access.require(INBOX)
-        return await read_inbox(self._access.patient, self._schema)
+        """Return a summary of the marks of each subscriber. Reads the whole table. Raises `BrokerError`."""
+        await self._access.require_tables(INBOX)
+        return await read_inbox_status(self._access.admin_connection, self._schema)
 
     async def prune_inbox(self, age: float) -> int:
         """Remove the marks that are older than `age` seconds, in small steps. Return their number. Messages that come
         again later count as new. Raises `BrokerError`."""
         removed = 0
         marks = self.marks()
-        while count := await marks.prune(age, _STEP):
+        while count := await marks.prune(age, _PRUNE_BATCH_SIZE):
             removed += count
         return removed

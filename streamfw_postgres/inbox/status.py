@@ -1,4 +1,4 @@
-"""Status of the inbox, per subscriber."""
+"""Counts the inbox's marks, which are its records of handled messages, per subscriber."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["InboxStatus", "read_inbox"]
+__all__ = ["InboxStatus", "read_inbox_status"]
 
 # A row without a consumer belongs to an owner that keeps its name.
 _STATUS: Final = """
@@ -34,6 +34,6 @@ class InboxStatus(msgspec.Struct, frozen=True):
     oldest: float
 
 
-async def read_inbox(role: DedicatedConnection, schema: str) -> Sequence[InboxStatus]:
+async def read_inbox_status(connection: DedicatedConnection, schema: str) -> Sequence[InboxStatus]:
     """Return the marks of all subscribers. Reads the whole table."""
-    return [InboxStatus(*row) for row in await role.fetch(placed(_STATUS, schema))]
+    return [InboxStatus(*row) for row in await connection.fetch(with_schema(_STATUS, schema))]

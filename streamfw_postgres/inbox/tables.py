@@ -1,45 +1,52 @@
-"""The table of handled messages, for the inbox."""
+"""The migrations and the SQL of the inbox table, which `PostgresMarks` uses.
+
+Each row is a *mark*: a consumer has handled a message. Its `tags` tell several uses of one message id apart; see
+`MarkId`. A row with an `owner` is a claim, which expires at `until`.
+
+In the SQL, ``x`` is a stored mark and ``w`` a *wanted* row, which is a message from the parameters. Of its columns,
+``c`` is the consumer and ``i`` the message id.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.migrations import MigrationSeries
 from streamfw_postgres.sessions.settings import LEASE_LOST
 
 __all__ = ["INBOX", "InboxStatements"]
 
 
-INBOX: Final = Part.read("inbox")
+INBOX: Final = MigrationSeries.read("inbox")
 
 _WANTED = """
 with wanted as materialized (
   select * from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::float8[], $7::float8[],
     $8::text[], $9::float8[], $10::bigint[]) u (c, i, tag, content, copy_of, published, keep, owner, lease, former))"""
-# The same, and the planner cannot see the lengths. Otherwise it finds a plan for few rows cheaper than the general one,
-# and plans each call, which costs several times as much as running it.
-_WANTED_UNSEEN = re.sub(r"\$\d+::\w+\[]", r"(select \g<0>)", _WANTED)
+# `_WANTED`, but the planner cannot see the lengths of the arrays. Otherwise it finds a plan for few rows cheaper than
+# the general one, and plans each call, which costs several times as much as running it.
+_WANTED_GENERIC_PLAN = re.sub(r"\$\d+::\w+\[]", r"(select \g<0>)", _WANTED)
 # The rule of `MarkId`, for the mark x and the message w. The publisher's clock may be a second ahead.
-_HANDLED = """coalesce(x.tags && array[w.tag, case when w.content is null or x.tags <@ array[w.copy_of]
+_IS_HANDLED = """coalesce(x.tags && array[w.tag, case when w.content is null or x.tags <@ array[w.copy_of]
   then w.copy_of end, case when (~w.former) <> all(x.tags) then w.former end], x.owner is null
   and w.published - 1 not between date_part('epoch', x.marked_at) and date_part('epoch', clock_timestamp()))"""
-_SAME = "x.consumer = w.c and x.message_id = w.i"
+_SAME_KEY = "x.consumer = w.c and x.message_id = w.i"
 # The limit keeps it a look-up by key, also in a plan from the time when the table was empty.
-_FOUND = f"lateral (select * from {{schema}}.inbox x where {_SAME} limit 1) x"
-_LEFT = "greatest(extract(epoch from until - clock_timestamp()), 0.001)"
-_UNHANDLED = f"not exists (select from wanted w where {_SAME} and {_HANDLED})"
-_MARK = f"""{_WANTED}
+_STORED_MARK = f"lateral (select * from {{schema}}.inbox x where {_SAME_KEY} limit 1) x"
+_SECONDS_LEFT = "greatest(extract(epoch from until - clock_timestamp()), 0.001)"
+_UNHANDLED = f"not exists (select from wanted w where {_SAME_KEY} and {_IS_HANDLED})"
+_UPSERT_MARKS = f"""{_WANTED}
 insert into {{schema}}.inbox as x (consumer, message_id, tags, keep)
 select c, i, array_remove(array[tag, content, former, ~former], null), keep * interval '1 s' from wanted order by c, i
 on conflict (consumer, message_id) do update
 set tags = x.tags || excluded.tags, keep = greatest(x.keep, excluded.keep), marked_at = clock_timestamp()"""
-_MARK_OF_ACK = """
+_INSERT_MARK_OF_ACK = """
 insert into {schema}.inbox (consumer, message_id, tags, keep)
 select $3::text, $4::text, array_remove(array[$5::bigint, $6::bigint], null), $7::float8 * interval '1 s'"""
 
 
-def _free(wanted: str) -> str:
+def _is_claimable(wanted: str) -> str:
     """Return the condition that the owner of the row `wanted` may claim the mark x."""
     return f"""(x.owner is null or x.owner = {wanted}.owner or x.until < clock_timestamp()
     or strpos(x.owner, '/') > 0
@@ -47,18 +54,19 @@ def _free(wanted: str) -> str:
 
 
 class InboxStatements:
-    """The parameters are the columns of `_WANTED`. Rows are sorted, so that two processes cannot deadlock.
+    """The statements of the inbox. Their parameters are the columns of `_WANTED`, unless a comment names others. Rows
+    are sorted, so that two processes cannot deadlock.
 
     An owner that keeps its name over restarts is ``token/name``, and has a row of its own with an empty consumer. Its
     newest process has written its token there. So a process takes over what an earlier one with its name has claimed,
     and a process that is replaced can claim nothing more.
     """
 
-    ADD = f"""{_MARK}
+    ADD = f"""{_UPSERT_MARKS}
 where case when x.tags @> excluded.tags then false else {_UNHANDLED} end
 returning consumer, message_id, true"""
-    # Returns a row for each inserted mark. If all messages are handled, it returns one row more than there are
-    # messages.
+    # Marks messages as their transaction begins. Returns a row for each inserted mark. If all messages are handled, it
+    # returns one row more than there are messages.
     EARLY = f"""{_WANTED},
 added as (
   insert into {{schema}}.inbox (consumer, message_id, tags, keep)
@@ -66,7 +74,7 @@ added as (
   on conflict do nothing returning 1)
 select from added union all select from generate_series(0, cardinality($1::text[]))
 where not exists (select from added)
-  and (select bool_and((select {_HANDLED} from {{schema}}.inbox x where {_SAME}) is true) from wanted w)"""
+  and (select bool_and((select {_IS_HANDLED} from {{schema}}.inbox x where {_SAME_KEY}) is true) from wanted w)"""
     # One mark, from the columns of `_WANTED` up to `keep`. It leaves a mark that exists to `ADD`.
     EARLY_PLAIN = """
   insert into {schema}.inbox (consumer, message_id, tags, keep)
@@ -77,19 +85,19 @@ where not exists (select from added)
 with added as ({EARLY_PLAIN} returning 1)
 select from added union all select from (values (1), (2)) twice
 where not exists (select from added) and (
-  select {_HANDLED} from {{schema}}.inbox x,
+  select {_IS_HANDLED} from {{schema}}.inbox x,
     (select $1::text, $2::text, $3::bigint, $4::bigint, $5::bigint, $6::float8, null::bigint)
     w (c, i, tag, content, copy_of, published, former)
-  where {_SAME})"""
-    # The end of `handler_ack` for one row: $3 consumer, $4 id, $5 tag, $6 content, $7 keep. If it inserts the mark, it
-    # also restores ``lock_timeout``.
-    AFTER_ACK = f"""{_MARK_OF_ACK} from gone
+  where {_SAME_KEY})"""
+    # The end of `handler_ack_sql` for one row: $3 consumer, $4 id, $5 tag, $6 content, $7 keep. If it inserts the mark,
+    # it also restores ``lock_timeout``.
+    AFTER_ACK = f"""{_INSERT_MARK_OF_ACK} from gone
 on conflict do nothing returning pg_catalog.set_config('lock_timeout', null, true)"""
     # The same for a transaction that no commit has begun. It fails unless the row is gone, and leaves a mark that
     # exists to `ADD`. It stays plain, because some sessions plan it for each message.
-    WITH_ACK = f"""{_MARK_OF_ACK}
+    WITH_ACK = f"""{_INSERT_MARK_OF_ACK}
 where coalesce((select 'true' from gone), '{LEASE_LOST}')::bool on conflict do nothing"""
-    # These three: $1 consumer, $2 ids.
+    # This and the next two: $1 consumer, $2 ids.
     INSERTED = """
 select array(select message_id from {schema}.inbox
   where consumer = $1 and message_id = any($2::text[]) and xmin = pg_current_xact_id()::xid)"""
@@ -98,50 +106,50 @@ select array(select message_id from {schema}.inbox
     PROBE = """
 insert into {schema}.inbox (consumer, message_id, tags) select $1::text, unnest($2::text[]), array[]::bigint[]
 on conflict do nothing returning message_id"""
-    KNOWN = f"""{_WANTED_UNSEEN}
-select w.c, w.i, {_HANDLED} from wanted w, {_FOUND}"""
-    TAKEN = f"""{_WANTED_UNSEEN}
-select w.c, w.i, case when {_HANDLED} then 0 when not {_free("w")} then {_LEFT} end::float8
-from wanted w, {_FOUND}"""
-    # Inserts new claims, and takes over expired ones and our own. Returns for each
-    # message null if it is ours, 0 if it is done, the seconds until another claim expires, or -1 if the owner was
-    # replaced. A claim that another transaction has just committed is not visible here. One that is visible and valid
-    # is only read, because an insert would lock its row, and so write to the log.
-    CLAIM = f"""{_WANTED_UNSEEN},
+    KNOWN = f"""{_WANTED_GENERIC_PLAN}
+select w.c, w.i, {_IS_HANDLED} from wanted w, {_STORED_MARK}"""
+    TAKEN = f"""{_WANTED_GENERIC_PLAN}
+select w.c, w.i, case when {_IS_HANDLED} then 0 when not {_is_claimable("w")} then {_SECONDS_LEFT} end::float8
+from wanted w, {_STORED_MARK}"""
+    # Inserts new claims, and takes over expired ones and the owner's own. Returns for each message null if the owner
+    # has it now, 0 if it is done, the seconds until another claim expires, or -1 if the owner was replaced. A claim
+    # that another transaction has just committed is not visible here. One that is visible and valid is only read,
+    # because an insert would lock its row, and so write to the log.
+    CLAIM = f"""{_WANTED_GENERIC_PLAN},
 replaced as materialized (
   select distinct w.owner from wanted w where strpos(w.owner, '/') > 0 and not exists (
     select from {{schema}}.inbox o where o.consumer = '' and o.message_id = substr(w.owner, strpos(w.owner, '/'))
       and o.owner = w.owner)),
 seen as materialized (
-  select w.*, x.until, x.consumer is not null and {_HANDLED} handled, {_free("w")} is not false free
-  from wanted w left join {_FOUND} on true),
+  select w.*, x.until, x.consumer is not null and {_IS_HANDLED} handled, {_is_claimable("w")} is not false free
+  from wanted w left join {_STORED_MARK} on true),
 ours as (
   insert into {{schema}}.inbox as x (consumer, message_id, owner, until, keep)
   select c, i, owner, clock_timestamp() + lease * interval '1 s', keep * interval '1 s' from seen
   where free and not handled and owner not in (select owner from replaced) order by c, i
   on conflict (consumer, message_id) do update set owner = excluded.owner, until = excluded.until
-    where {_free("excluded")} and {_UNHANDLED}
+    where {_is_claimable("excluded")} and {_UNHANDLED}
   returning consumer, message_id)
 select w.c, w.i, case
-    when exists (select from ours x where {_SAME}) then null
+    when exists (select from ours x where {_SAME_KEY}) then null
     when w.owner in (select owner from replaced) then -1
     when w.handled then 0
     when w.until is null then 0.05
-    else {_LEFT} end::float8
+    else {_SECONDS_LEFT} end::float8
 from seen w"""
     # $1 owner.
     OWN = """
 insert into {schema}.inbox (consumer, message_id, owner, until)
 values ('', substr($1::text, strpos($1::text, '/')), $1::text, 'infinity')
 on conflict (consumer, message_id) do update set owner = excluded.owner, marked_at = clock_timestamp()"""
-    FINISH = f"""{_MARK},
+    FINISH = f"""{_UPSERT_MARKS},
   owner = case when x.owner <> all($8) then x.owner end, until = case when x.owner <> all($8) then x.until end"""
     RELEASE = f"""{_WANTED},
 marked as (
   update {{schema}}.inbox x set owner = null, until = null from wanted w
-  where {_SAME} and x.owner = w.owner and x.tags is not null)
-delete from {{schema}}.inbox x using wanted w where {_SAME} and x.owner = w.owner and x.tags is null"""
-    # $1 owner, $2 lease, $3 what it has claimed: consumers, and $4 ids.
+  where {_SAME_KEY} and x.owner = w.owner and x.tags is not null)
+delete from {{schema}}.inbox x using wanted w where {_SAME_KEY} and x.owner = w.owner and x.tags is null"""
+    # $1 owner, $2 lease, $3 consumers and $4 message ids of its claims.
     RENEW = """
 update {schema}.inbox x set until = clock_timestamp() + $2::float8 * interval '1 s'
 where (x.consumer, x.message_id) in (

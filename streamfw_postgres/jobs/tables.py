@@ -1,4 +1,5 @@
-"""The table of jobs. See `streamfw.contracts.store.jobs.Records`.
+"""The migrations and the SQL of the table of jobs. `PostgresRecords` looks the statements up by name. For what each
+does, see `streamfw.contracts.store.jobs.Records`.
 
 A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. A write
 locks rows in the order of their ids.
@@ -9,10 +10,11 @@ from __future__ import annotations
 from typing import Final
 
 from streamfw.contracts.store.jobs import OPEN, SET
-from streamfw_postgres.schema.content import CONTENT, parameters
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.content import CONTENT_COLUMNS, content_params
+from streamfw_postgres.schema.migrations import MigrationSeries
 
-# The columns and rows of each list. The conditions are spelled differently, so that a query can use only its own index.
+# For each list of jobs: the columns that it filters by, and the condition on its rows. The conditions are spelled
+# differently, so that a query can use only its own index.
 _LISTS: Final = {
     "list": ((), f"ascii(id) <> 32 and owner <> '{SET}'"),
     "list_name": (("name",), f"left(id, 1) <> ' ' and owner <> '{SET}'"),
@@ -20,18 +22,21 @@ _LISTS: Final = {
     "list_name_state": (("name", "state"), f"(substr(id, 1, 1) <> ' ' and owner <> '{SET}' or state = 'running')"),
 }
 
-JOBS: Final = Part.read("jobs")
-JOB_LISTS: Final = Part.read("jobs_lists")  # a part of its own, which only the list needs
-JOB_DETAILS: Final = Part.read("jobs_details")  # likewise, for Django's tasks
-JOB_TASKS: Final = Part.read("jobs_tasks")  # and for the list of those by name
-_TASK: Final = """substr(input, 10, coalesce(nullif(position('"'::bytea in substr(input, 10, 255)), 0), 256) - 1)"""
+JOBS: Final = MigrationSeries.read("jobs")
+JOB_LISTS: Final = MigrationSeries.read("jobs_lists")  # a series of its own, which only the list needs
+JOB_DETAILS: Final = MigrationSeries.read("jobs_details")  # likewise, for Django's tasks
+JOB_TASKS: Final = MigrationSeries.read("jobs_tasks")  # likewise, for listing Django's tasks by name
+# The input of a Django task starts with the 9 bytes {"task":" and its name.
+_TASK_NAME: Final = (
+    """substr(input, 10, coalesce(nullif(position('"'::bytea in substr(input, 10, 255)), 0), 256) - 1)"""
+)
 _IS_TASK: Final = """name ^@ 'tasks.' and substr(input, 1, 9) = '{"task":"'::bytea"""
 
-_CANCEL: Final = f"""
+_CANCEL_TEMPLATE: Final = f"""
 with cancelled as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
   select id from {{schema}}.job where state in {OPEN} and @which for update)) returning 1)
 select exists (select from cancelled)"""
-_POSITIONS: Final = "select date_part('epoch', created), id from {schema}.job"
+_SELECT_POSITIONS: Final = "select date_part('epoch', created), id from {schema}.job"
 # Five elements for each record: its other fields as JSON, then its progress, value, history and input.
 _READ_AS_VALUE: Final = """
 select array(select unnest(array[convert_to(json_build_array(id, name, state, round, owner, attempt, error,
@@ -41,16 +46,19 @@ select array(select unnest(array[convert_to(json_build_array(id, name, state, ro
 from {schema}.job where id = any($1::text[]))"""
 
 
-def _read(value: str = "value", more: str = "") -> str:
-    """Return a query of records without its condition. `value` is read as the result, and `more` adds columns."""
+def _select_records(value: str = "value", extra_columns: str = "") -> str:
+    """Return a query of records without its condition.
+
+    `value` is read as the result, and `extra_columns` adds columns.
+    """
     return f"""
 select id, name, state, round, owner, attempt, error, progress, {value}, date_part('epoch', started), tag,
   date_part('epoch', expires - now()), date_part('epoch', created), date_part('epoch', changed),
-  date_part('epoch', now() - changed){more}
+  date_part('epoch', now() - changed){extra_columns}
 from {{schema}}.job"""
 
 
-def _writes(detailed: bool) -> dict[str, str]:
+def _write_statements(detailed: bool) -> dict[str, str]:
     """Return the statements that add and update records. If `detailed`, they also store `history` and `input`."""
     columns = ""
     arrays = ""
@@ -80,30 +88,36 @@ select coalesce(json_object_agg(id, tag)::text, 'null') from written"""
     return {"add": f"with added as ({insert} do nothing returning id) select array(select id from added)", "put": put}
 
 
-def _page(select: str, columns: tuple[str, ...], rows: str) -> str:
-    """Return the query of a list. Its values are a position, the limit, and those of the columns."""
-    conditions = [rows, "(created, id) < (timestamptz 'epoch' + $1::int8 * interval '1 microsecond', $2)"]
-    for place, column in enumerate(columns, 4):
-        conditions.append(f"{column} = ${place}")
+def _page_query(select: str, columns: tuple[str, ...], condition: str) -> str:
+    """Return the query for one page of a list. $1 and $2 are the position, $3 the limit, and `columns` follow."""
+    conditions = [condition, "(created, id) < (timestamptz 'epoch' + $1::int8 * interval '1 microsecond', $2)"]
+    for number, column in enumerate(columns, 4):
+        conditions.append(f"{column} = ${number}")
         if column == "name":
-            conditions.append(f"left(name, 255) = left(${place}, 255)")
+            conditions.append(f"left(name, 255) = left(${number}, 255)")
     return f"{select} where {' and '.join(conditions)} order by created desc, id desc limit $3"
 
 
 STATEMENTS: Final = {
-    **{name: _page(_read(value="null"), *one) for name, one in _LISTS.items()},
-    **{f"{name}_positions": _page(_POSITIONS, *one) for name, one in _LISTS.items() if "state" in name},
-    "task_positions": _page(_POSITIONS, (_TASK, "state"), _IS_TASK),
-    "next_task": f"select (select id from {{schema}}.job where {_IS_TASK} and {_TASK} > $1 order by {_TASK} limit 1)",
-    "read listed": f"{_read(value='null')} where id = any($1::text[])",
+    **{name: _page_query(_select_records(value="null"), *filters) for name, filters in _LISTS.items()},
+    **{
+        f"{name}_positions": _page_query(_SELECT_POSITIONS, *filters)
+        for name, filters in _LISTS.items()
+        if "state" in name
+    },
+    "task_positions": _page_query(_SELECT_POSITIONS, (_TASK_NAME, "state"), _IS_TASK),
+    "next_task": (
+        f"select (select id from {{schema}}.job where {_IS_TASK} and {_TASK_NAME} > $1 order by {_TASK_NAME} limit 1)"
+    ),
+    "read listed": f"{_select_records(value='null')} where id = any($1::text[])",
     "now": "select date_part('epoch', clock_timestamp())",
-    **_writes(detailed=False),
-    "cancel": _CANCEL.replace(
+    **_write_statements(detailed=False),
+    "cancel": _CANCEL_TEMPLATE.replace(
         "@which",
         f"id = any($1::text || array(select id from {{schema}}.job where tag = $1 and state in {OPEN})) order by id",
     ),
-    "cancel one": _CANCEL.replace("@which", "id = $1 and name = $2"),
-    "cancel last": _CANCEL.replace(
+    "cancel one": _CANCEL_TEMPLATE.replace("@which", "id = $1 and name = $2"),
+    "cancel last": _CANCEL_TEMPLATE.replace(
         "@which",
         "tag = $1 and id <> $2 and created <= all (select created from {schema}.job where id = $2) "
         "order by created desc limit 1",
@@ -135,7 +149,7 @@ with released as (
       and exists (select from {schema}.job where id = $2 and expires is null)
     order by id for update)) returning 1)
 select exists (select from released)""",
-    "read": f"{_read()} where id = any($1::text[])",
+    "read": f"{_select_records()} where id = any($1::text[])",
     "read as value": _READ_AS_VALUE.replace("@details", "null, null"),
     "tagged": "select id, state from {schema}.job where tag = $1",
     "tagged as value": "select array(select state || ' ' || id from {schema}.job where tag = $1)",
@@ -148,16 +162,16 @@ delete from {schema}.job where id = any(array(
 }
 
 
-_N: Final = len(CONTENT)
-DETAILED: Final = STATEMENTS | {
-    **_writes(detailed=True),
-    "read": f"{_read(more=', history')} where id = any($1::text[])",
+_N: Final = len(CONTENT_COLUMNS)  # parameters after the content are numbered from its end
+DETAILED_STATEMENTS: Final = STATEMENTS | {
+    **_write_statements(detailed=True),
+    "read": f"{_select_records(extra_columns=', history')} where id = any($1::text[])",
     "read as value": _READ_AS_VALUE.replace("@details", "history, null"),
     "read whole": _READ_AS_VALUE.replace("@details", "history, input"),
     "input starts": """
 select array(select unnest(array[convert_to(id, 'UTF8'), substring(input from 1 for $2::int)])
 from {schema}.job where id = any($1::text[]) and input is not null)""",
-    "publish": f"select {{schema}}.publish_job($1::text, {', '.join(parameters(2).values())}, ${_N + 2}::int, "
+    "publish": f"select {{schema}}.publish_job($1::text, {', '.join(content_params(2).values())}, ${_N + 2}::int, "
     f"${_N + 3}::float8, ${_N + 4}::bool, ${_N + 5}::text, ${_N + 6}::float8, ${_N + 7}::bytea)",
 }
 """The statements of `Records.detailed`."""

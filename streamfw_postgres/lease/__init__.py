@@ -1,1 +1,1 @@
-"""The lease form: a token and an expiry in each row hold the claimed rows."""
+"""The lease form: a claim writes a token and an expiry into each row."""

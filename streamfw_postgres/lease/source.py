@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.brokerkit.leases.waiters import Waiters
+from streamfw.brokerkit.leases.waiters import LockWaiters
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.host import Host
+from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.queue_source import QueueSource
 
 from .batching import BatchedQueue, Batchers
@@ -15,47 +15,52 @@ __all__ = ["LeaseSource"]
 
 
 class LeaseSource(QueueSource):
-    """One subscription to a queue, in the lease form. Without a backlog, it claims together with the others."""
+    """One subscription to a queue, in the lease form.
+
+    Without a backlog, it claims and acknowledges in one statement with the process's other sources, through a
+    `StatementBatcher`.
+    """
 
     def __init__(
-        self, connection: Host, subscription: Subscription, consumer: int, lease: float, batchers: Batchers
+        self, connection: SourceHost, subscription: Subscription, consumer: int, lease: float, batchers: Batchers
     ) -> None:
         super().__init__(connection, subscription, consumer, lease)
-        self._batched = BatchedQueue(batchers.keyed if self._keyed else batchers.plain)
-        self.pump.on_crowded = self._crowded
+        self._batched = BatchedQueue(batchers.ordered if self._owns_keys else batchers.unordered)
+        self.pump.on_crowded = self._on_buffer_full
         if subscription.locks is not None:
-            self._claimer.waiters = Waiters(self._claimer, subscription.locks, self.out)
+            self._claimer.waiters = LockWaiters(self._claimer, subscription.locks, self.in_flight)
 
     @property
     def _can_batch(self) -> bool:
         return self._batched.is_open and not self._claimer.expects_waiters
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
+        """Claim rows, through the batcher if possible, and decide whether the next acknowledgements are batched too."""
         should_batch = self._timing.batches_claim(self._can_batch)
         self._claimer.batched = self._batched if should_batch else None
-        answers = self._batched.answers
+        batched_before = self._batched.claim_count
         if self._shards is None:
             claimed = await self._claimer.claim(limit, max_bytes)
         else:
-            async with self._shards.claiming:
+            async with self._shards.claim_lock:
                 claimed = await self._claimer.claim(limit, max_bytes)
 
-        was_batched = self._batched.answers > answers
+        was_batched = self._batched.claim_count > batched_before
         if was_batched and self._batched.is_open:
-            self._ticks.scan_was_short()
+            self._scanner.record_short_scan()
         if should_batch and not was_batched:
-            self._batched.stay_alone()
-            self._timing.batching_failed()
-        keeps_up = was_batched and (claimed.last or not claimed.some)
+            self._batched.suspend_batching()
+            self._timing.record_unbatched_claim()
+        keeps_up = was_batched and (claimed.is_last or not claimed.found_rows)
         if keeps_up:
-            self._timing.found_no_backlog()
+            self._timing.record_no_backlog()
         self._batch_acks(keeps_up and self._history is None and self.pump.has_room_after(len(claimed.deliveries)))
         return claimed
 
     def _batch_acks(self, should_batch: bool) -> None:
         """Let acknowledgements wait for the next batched claim, or send them at once from now on."""
         if should_batch:
-            self._messages.batched_ack = self._batched.batcher.finish
+            self._messages.batched_ack = self._batched.batcher.acknowledge
         elif self._messages.batched_ack is not None:
             self._messages.batched_ack = None
-            self._batched.batcher.hurry()
+            self._batched.batcher.flush_acks()

@@ -1,12 +1,12 @@
 """SQL that acknowledges and claims for several queues at once; see `batching`.
 
-A claim reads its queue from the beginning, so it needs no range starts and overtakes nothing. The subqueries around
-arrays hide their lengths, so that the server keeps its plan. The update joins nothing, because a plan from a time when
-the table was empty would read all of it.
+A claim reads its queue from the beginning, so it needs no cursors and overtakes no row. The subqueries around arrays
+hide their lengths, so that the server keeps its plan. The update joins nothing, because a plan from a time when the
+table was empty would read all of it.
 
 $1 ids and $2 tokens to acknowledge. For each queue: $3 consumer, $4 limit, $5 token of the claim, $6 lease in seconds,
-$7 largest body to return. $8 the tokens of all open rows, whose leases may end before the statement is sent. Without
-an order, $9 is the deadline.
+$7 largest body to return. $8 the tokens of all rows in flight, whose leases may end before the statement is sent. For
+unordered subscribers, $9 is the deadline.
 
 The first column is the consumer of a claimed row. It is null in the last row, whose further columns have the
 acknowledged ids, and for each queue the index pages that it has read, or null if it has to claim alone.
@@ -16,59 +16,61 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.consume.late_claims import one_in_time
+from streamfw_postgres.consume.late_claims import one_unless_late_sql
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 
-_OWN = "[array_position($3::int[], m.consumer)]"
-# Unlike a clock, these counters do not take a busy server for a long walk. Under a long transaction, each dead entry of
-# the index also needs its row, and twenty of those cost as much as a page.
+_QUEUE_SUBSCRIPT = "[array_position($3::int[], m.consumer)]"  # picks a parameter's value for the queue of row m
+# Unlike a clock, these counters do not mistake a busy server for a long scan. Under a long transaction, each dead entry
+# of the index also needs its row, and twenty of those cost as much as a page.
 _INDEX = "(select to_regclass('{schema}.message_ready'))"
-_PAGES = f"pg_stat_get_xact_blocks_fetched({_INDEX}) + pg_stat_get_xact_tuples_returned({_INDEX}) / 20"
-_UNCOUNTED = 1_000_000  # pages, if the server counts none: the walk may have been long
-_GONE = """with gone as (
+_PAGES_READ = f"pg_stat_get_xact_blocks_fetched({_INDEX}) + pg_stat_get_xact_tuples_returned({_INDEX}) / 20"
+_PAGES_IF_UNCOUNTED = 1_000_000  # reported if the server counts no pages, because the scan may have been long
+_DELETE_ACKED = """with gone as (
   delete from {schema}.message where id = any((select $1::bigint[])::bigint[])
     and token = any({tokens}) returning id),"""
-_TAKEN = f"""
+_LEASE_AND_RETURN = f"""
 taken as (
-  update {{schema}}.message m set token = ($5::bigint[]){_OWN}, attempt = m.attempt + 1,
+  update {{schema}}.message m set token = ($5::bigint[]){_QUEUE_SUBSCRIPT}, attempt = m.attempt + 1,
     recovered = m.recovered + case when m.token = 0 then 0 else {{one}} end,
-    lease_until = now() + ($6::float8[]){_OWN} * interval '1 s'
+    lease_until = now() + ($6::float8[]){_QUEUE_SUBSCRIPT} * interval '1 s'
   where m.id = any(array(select unnest(ids) from found))
   returning m.consumer, m.id, m.attempt, m.recovered, m.priority, date_part('epoch', m.created_at), m.message_id, m.key,
-    m.headers, case when octet_length(m.body) <= ($7::bigint[]){_OWN} then m.body end)
+    m.headers, case when octet_length(m.body) <= ($7::bigint[]){_QUEUE_SUBSCRIPT} then m.body end)
 select *, null::bigint[], null::bigint[] from taken
 union all
 select null, null, null, null, null, null, null, null, null, null, array(select id from gone),
-  array(select case when ids is null then null when not current_setting('track_counts')::bool then {_UNCOUNTED}
+  array(select case when ids is null then null when not current_setting('track_counts')::bool then {_PAGES_IF_UNCOUNTED}
     else coalesce(ended - began, 0) end from found order by n)"""
-_READY = "q.consumer = u.consumer and q.run_at is null and q.id <> all($1::bigint[]) and q.token <> all($8::bigint[])"
+_IS_READY = (
+    "q.consumer = u.consumer and q.run_at is null and q.id <> all($1::bigint[]) and q.token <> all($8::bigint[])"
+)
 
-CLAIM: Final = f"""{_GONE.replace("{tokens}", "$2::bigint[]")}
+CLAIM: Final = f"""{_DELETE_ACKED.replace("{tokens}", "$2::bigint[]")}
 found as materialized (
-  select u.n, {_PAGES} as began, array(
-    select q.id from {{schema}}.message q where {_READY} and q.lease_until < now()
+  select u.n, {_PAGES_READ} as began, array(
+    select q.id from {{schema}}.message q where {_IS_READY} and q.lease_until < now()
       and (select c.paused_at from {{schema}}.consumer c where c.id = u.consumer) is null
     order by q.priority, q.id limit u.most for no key update skip locked) as ids,
-    {_PAGES} as ended
+    {_PAGES_READ} as ended
   from unnest((select $3::int[]), (select $4::int[])) with ordinality u (consumer, most, n)),
-{_TAKEN.replace("{one}", one_in_time("$9"))}"""
+{_LEASE_AND_RETURN.replace("{one}", one_unless_late_sql("$9"))}"""
 
 # For each queue: $9 shards, $10 the member's token. For each of $2: $11 its consumer and $12 its member. A queue claims
-# alone if its member has ended, if it has held keys, or if a row is locked. The lock on the member prevents that it
-# ends between this check and the commit.
-_FENCED = """array(
+# alone if its member has ended, if it has held keys, or if a row is locked. The lock on the member prevents it from
+# ending between this check and the commit.
+_FENCED_TOKENS = """array(
     select a.token from unnest((select $2::bigint[]), (select $11::int[]), (select $12::bigint[])) a (token, id, member)
     where (select true from {schema}.member o where o.consumer = a.id and o.token = a.member))"""
-CLAIM_ORDERED: Final = f"""{_GONE.replace("{tokens}", _FENCED)}
+CLAIM_ORDERED: Final = f"""{_DELETE_ACKED.replace("{tokens}", _FENCED_TOKENS)}
 walked as materialized (
-  select u.n, {_PAGES} as began,
+  select u.n, {_PAGES_READ} as began,
     case when (select true from {{schema}}.member o
         where o.consumer = u.consumer and o.token = u.member and o.until > now() for key share)
       and (select true from {{schema}}.held_key h where h.consumer = u.consumer limit 1) is null
     then array(
-      select q.id from {{schema}}.message q where {_READY}
+      select q.id from {{schema}}.message q where {_IS_READY}
         and (u.shards = {ALL_SHARDS} or (1::bigint << {SHARD_SQL.format(q="q")}) & u.shards <> 0)
-      order by q.priority, q.id limit u.most) end as ids, {_PAGES} as ended
+      order by q.priority, q.id limit u.most) end as ids, {_PAGES_READ} as ended
   from unnest((select $3::int[]), (select $4::int[]), (select $9::bigint[]), (select $10::bigint[]))
     with ordinality u (consumer, most, shards, member, n)),
 got as materialized (
@@ -76,4 +78,4 @@ got as materialized (
   for no key update skip locked),
 found as materialized (
   select n, began, ended, case when ids <@ array(select id from got where run_at is null) then ids end as ids
-  from walked),{_TAKEN.replace("{one}", "1")}"""
+  from walked),{_LEASE_AND_RETURN.replace("{one}", "1")}"""

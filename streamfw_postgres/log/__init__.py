@@ -1,1 +1,1 @@
-"""The log table: its tables, its source object, and appending and reading."""
+"""Log tables, which keep messages in order for shared readers: their schema, source object, appends and reads."""

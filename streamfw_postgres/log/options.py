@@ -35,18 +35,18 @@ class Log(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def mistakes(self) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found = []
+        mistakes = []
         if self.partitions is not None and not (type(self.partitions) is int and 1 <= self.partitions <= 256):
-            found.append(f"Log(partitions={self.partitions!r}): a whole number from 1 to 256 is needed")
+            mistakes.append(f"Log(partitions={self.partitions!r}): a whole number from 1 to 256 is needed")
         if self.keep is not None and not (isinstance(self.keep, timedelta) and self.keep.total_seconds() >= 1):
-            found.append(f"Log(keep={self.keep!r}): a timedelta of at least a second is needed")
+            mistakes.append(f"Log(keep={self.keep!r}): a timedelta of at least a second is needed")
         if mistake := position_mistake(self.start):
-            found.append(f"Log(start={self.start!r}): {mistake}")
-        return found
+            mistakes.append(f"Log(start={self.start!r}): {mistake}")
+        return mistakes
 
 
-def shared_mistakes(source: Shared | Log, subscription: Subscription, address: str) -> list[str]:
-    """Return what is wrong with a subscription to a log table, as sentences. `address`: of its broker."""
+def log_subscription_mistakes(source: Shared | Log, subscription: Subscription, address: str) -> list[str]:
+    """Return what is wrong with a subscription to a log table, as sentences. `address` is that of its broker."""
     if isinstance(source, Log):
         return [f"a log table is read by a shared reader: write Shared({source!r}), with Shared from streamfw"]
     if not isinstance(source.log, Log):

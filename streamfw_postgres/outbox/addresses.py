@@ -1,4 +1,4 @@
-"""The addresses of brokers, in the table of relays."""
+"""Stores in the table of relays to which broker addresses the outbox's queues forward. See `StoredAddresses`."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from typing import Final, cast
 
 import msgspec
 
-from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress, list_of
+from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress, address_list_name
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 
-# $1 schema, $2 table, $3 right. Null if there is no such table.
-_MAY: Final = """
+# $1 schema, $2 table, $3 privilege. Null if there is no such table.
+_HAS_PRIVILEGE: Final = """
 select pg_catalog.has_table_privilege(pg_catalog.to_regclass(pg_catalog.quote_ident($1::text) || '.' || $2::text),
   $3::text)"""
 
 # $1 queues. A relay that reads the write-ahead log has no consumer, and no lasting `since`.
-_USED: Final = """
+_USED_ADDRESSES: Final = """
 select coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(app, target, alive_until > pg_catalog.clock_timestamp())
   order by case when consumer is not null then since end, target)::text, '[]')
 from {schema}.relay where queue = any($1::text[])"""
 
 # $1 queue, $2 app, $3 target.
-_NOTE: Final = """
+_INSERT_ADDRESS: Final = """
 with noted as (
   insert into {schema}.relay (queue, app, target, grp, aliases, alive_until)
   values ($1::text, $2::text, $3::text, '', array[]::text[], '-infinity') on conflict do nothing)
 select true"""
 
-# $1 queues, $2 keys.
-_LATEST: Final = """
+# $1 queues, $2 keys. Returns the index, from 0, of the key that has the newest message.
+_LATEST_KEY: Final = """
 select (select k.place::int - 1
   from rows from (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[])) with ordinality k (queue, key, place)
   cross join lateral (select ids from {schema}.unique_key where queue = k.queue and key = k.key offset 0) u
@@ -38,28 +38,34 @@ select (select k.place::int - 1
 
 
 class PostgresAddresses(StoredAddresses):
-    """See `StoredAddresses`. `fetch` returns the value of a statement, maybe in a caller's transaction. An error would
-    end that transaction, so rights are checked first."""
+    """The broker addresses that a Postgres outbox has used.
+
+    `fetch` returns the value of a statement, possibly in a caller's transaction. An error would abort that transaction,
+    so privileges are checked first.
+    """
 
     def __init__(self, schema: str, fetch: Callable[[str, Sequence[object]], Awaitable[object]]) -> None:
         self._schema = schema
         self._fetch = fetch
 
-    async def _value(self, table: str, right: str, sql: str, *values: object) -> object:
-        if not await self._fetch(_MAY, [self._schema, table, right]):
-            raise BrokerRefused(f"Postgres: run `grant {right} on {self._schema}.{table}` for this role, or `migrate`")
-        return await self._fetch(placed(sql, self._schema), values)
+    async def _fetch_if_permitted(self, table: str, privilege: str, sql: str, *values: object) -> object:
+        """Return the value of `sql`. Raises `BrokerRefused` if the database role lacks `privilege` on `table`."""
+        if not await self._fetch(_HAS_PRIVILEGE, [self._schema, table, privilege]):
+            raise BrokerRefused(
+                f"Postgres: run `grant {privilege} on {self._schema}.{table}` for this role, or `migrate`"
+            )
+        return await self._fetch(with_schema(sql, self._schema), values)
 
     async def used(self, queue: str) -> Sequence[UsedAddress]:
         """See `StoredAddresses.used`."""
-        text = await self._value("relay", "select", _USED, [queue, list_of(queue)])
+        text = await self._fetch_if_permitted("relay", "select", _USED_ADDRESSES, [queue, address_list_name(queue)])
         return msgspec.json.decode(cast(str, text), type=list[UsedAddress])
 
     async def note(self, queue: str, app: str, target: str) -> None:
         """See `StoredAddresses.note`."""
-        await self._value("relay", "insert", _NOTE, list_of(queue), app, target)
+        await self._fetch_if_permitted("relay", "insert", _INSERT_ADDRESS, address_list_name(queue), app, target)
 
     async def latest_key(self, keys: Sequence[tuple[str, str]]) -> int | None:
         """See `StoredAddresses.latest_key`."""
         columns = [queue for queue, _ in keys], [key for _, key in keys]
-        return cast("int | None", await self._value("unique_key", "select", _LATEST, *columns))
+        return cast("int | None", await self._fetch_if_permitted("unique_key", "select", _LATEST_KEY, *columns))

@@ -1,4 +1,8 @@
-"""The relays of an outbox, in their table."""
+"""The registry of an outbox's relays on Postgres, and their access to held rows.
+
+A relay forwards the messages of an outbox to a broker, its *target*. *Held* rows are messages that it cannot forward
+yet. The SQL is in `relay_tables`.
+"""
 
 from __future__ import annotations
 
@@ -8,69 +12,72 @@ from streamfw.brokerkit import header_column
 from streamfw.contracts.store.addresses import StoredAddresses
 from streamfw.contracts.store.relays import ALL_ROWS, HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw.message import Message
-from streamfw_postgres.access import Access
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.schema.identifiers import with_schema
 
 from .addresses import PostgresAddresses
 from .relay_tables import (
     ANNOUNCE_SQL,
-    ARRIVE_SQL,
-    COUNT_SQL,
-    FIND_SQL,
+    COUNT_HELD_SQL,
+    FIND_KEYS_SQL,
     HELD_KEYS_SQL,
-    LIST_SQL,
-    LOOK_SQL,
-    MOVE_SQL,
-    READ_SQL,
+    LIST_HELD_SQL,
+    MOVE_QUEUE_SQL,
+    READ_HELD_SQL,
+    REGISTER_RELAY_SQL,
     RELAYS,
+    RELAYS_AND_QUEUES_SQL,
     REMOVE_READ_SQL,
     REMOVE_SQL,
-    TURN_SQL,
+    TAKE_TURN_SQL,
 )
 
 
 class PostgresRelayRegistry(RelayRegistry, HeldRows):
-    """See `RelayRegistry` and `HeldRows`. One relay uses it."""
+    """One relay's access to the table of relays and to held rows. See `RelayRegistry` and `HeldRows`."""
 
-    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+    def __init__(self, access: DatabaseAccess, wake_subscribers: Callable[[str], None]) -> None:
         self._access = access
         self._schema = access.settings.schema
-        self._available = available
-        self._role = access.shared("outbox")
-        self._slow = access.shared("outbox", 120.0)  # reads whole queues
-        self._consumer: int | None = None
+        self._wake_subscribers = wake_subscribers
+        self._connection = access.new_shared("outbox")
+        self._slow_connection = access.new_shared("outbox", 120.0)  # has a long timeout, because it reads whole queues
+        self._consumer: int | None = None  # the id of the relay's group, once that is registered
 
     async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
         """See `RelayRegistry.announce`. The group is committed first, so every transaction after `since` sees it."""
-        await self._access.require(RELAYS)
-        known = (queue, relay.app, relay.target, relay.group, list(relay.aliases))
+        await self._access.require_tables(RELAYS)
+        identity = (queue, relay.app, relay.target, relay.group, list(relay.aliases))
         if self._consumer is None and not relay.emit:
-            await self._role.fetch(placed(ARRIVE_SQL, self._schema), *known)
-            self._consumer = await self._role.value(self._access.statements.register_group, queue, relay.group)
-        values = (*known, self._consumer, seconds)
-        await self._role.fetch(placed(ANNOUNCE_SQL, self._schema), *values)
+            await self._connection.fetch(with_schema(REGISTER_RELAY_SQL, self._schema), *identity)
+            self._consumer = await self._connection.value(self._access.statements.register_group, queue, relay.group)
+        values = (*identity, self._consumer, seconds)
+        await self._connection.fetch(with_schema(ANNOUNCE_SQL, self._schema), *values)
 
     async def look(self, queue: str) -> tuple[Sequence[KnownRelay], Sequence[str]]:
         """See `RelayRegistry.look`."""
-        sql = placed(LOOK_SQL, self._schema)
-        relays, filled = await self._role.row(sql, queue)
-        return [KnownRelay(*one) for one in relays], filled
+        sql = with_schema(RELAYS_AND_QUEUES_SQL, self._schema)
+        relays, filled_queues = await self._connection.row(sql, queue)
+        return [KnownRelay(*fields) for fields in relays], filled_queues
 
     async def find(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[tuple[str, str]]:
         """See `RelayRegistry.find`. It reads these queues."""
-        return [(key, queue) for key, queue in await self._slow.fetch(placed(FIND_SQL, self._schema), queues, keys)]
+        return [
+            (key, queue)
+            for key, queue in await self._slow_connection.fetch(with_schema(FIND_KEYS_SQL, self._schema), queues, keys)
+        ]
 
     async def move(self, source: str, destination: str) -> int:
         """See `RelayRegistry.move`."""
-        await self._role.fetch(self._access.statements.ensure_queue, destination)
-        moved = await self._slow.count(placed(MOVE_SQL, self._schema), source, destination)
+        await self._connection.fetch(self._access.statements.ensure_queue, destination)
+        moved = await self._slow_connection.count(with_schema(MOVE_QUEUE_SQL, self._schema), source, destination)
         if moved:
-            self._available(destination)
+            self._wake_subscribers(destination)
         return moved
 
     def addresses(self) -> StoredAddresses:
         """See `RelayRegistry.addresses`."""
-        return PostgresAddresses(self._schema, lambda sql, values: self._role.value(sql, *values))
+        return PostgresAddresses(self._schema, lambda sql, values: self._connection.value(sql, *values))
 
     def held(self) -> HeldRows:
         """See `RelayRegistry.held`."""
@@ -84,51 +91,53 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         self, targets: Sequence[str], limit: int, without: Sequence[str]
     ) -> Sequence[tuple[int, str, str | None]]:
         """See `HeldRows.oldest`."""
-        rows = await self._slow.fetch(placed(LIST_SQL, self._schema), targets, limit, without)
+        rows = await self._slow_connection.fetch(with_schema(LIST_HELD_SQL, self._schema), targets, limit, without)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def counted(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
         """See `HeldRows.counted`."""
-        rows = await self._slow.fetch(placed(COUNT_SQL, self._schema), queues, after)
+        rows = await self._slow_connection.fetch(with_schema(COUNT_HELD_SQL, self._schema), queues, after)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
         """See `HeldRows.held_keys`."""
-        return [row[0] for row in await self._slow.fetch(placed(HELD_KEYS_SQL, self._schema), queues, keys)]
+        return [
+            row[0] for row in await self._slow_connection.fetch(with_schema(HELD_KEYS_SQL, self._schema), queues, keys)
+        ]
 
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
         """See `HeldRows.read`."""
-        rows = await self._slow.fetch(placed(READ_SQL, self._schema), ids)
+        rows = await self._slow_connection.fetch(with_schema(READ_HELD_SQL, self._schema), ids)
         return {
             row_id: Message(
                 name="", body=body, message_id=message_id, key=key, timestamp=created,
-                raw_headers=header_column.readable(headers),
+                raw_headers=header_column.decode_or_empty(headers),
             )
             for row_id, created, message_id, key, headers, body in rows
         }  # fmt: skip
 
     async def remove(self, ids: Sequence[int]) -> None:
         """See `HeldRows.remove`."""
-        await self._role.count(placed(REMOVE_SQL, self._schema), ids)
+        await self._connection.count(with_schema(REMOVE_SQL, self._schema), ids)
 
     async def remove_read(self, rows: Mapping[int, Message]) -> None:
         """See `HeldRows.remove_read`."""
         times = [message.timestamp for message in rows.values()]
-        await self._role.count(placed(REMOVE_READ_SQL, self._schema), list(rows), times)
+        await self._connection.count(with_schema(REMOVE_READ_SQL, self._schema), list(rows), times)
 
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
         """See `HeldRows.take_turn`."""
-        return bool(await self._role.count(placed(TURN_SQL, self._schema), name, token, seconds))
+        return bool(await self._connection.count(with_schema(TAKE_TURN_SQL, self._schema), name, token, seconds))
 
 
 class PostgresRelayStore(RelayStore):
-    """See `RelayStore`. `available` wakes the subscribers of a queue."""
+    """Creates a registry for each relay. `wake_subscribers` wakes the subscribers of a queue."""
 
-    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+    def __init__(self, access: DatabaseAccess, wake_subscribers: Callable[[str], None]) -> None:
         self._access = access
-        self._available = available
+        self._wake_subscribers = wake_subscribers
 
     def relays(self) -> RelayRegistry:
         """See `RelayStore.relays`."""
         self._access.check_open()
-        return PostgresRelayRegistry(self._access, self._available)
+        return PostgresRelayRegistry(self._access, self._wake_subscribers)

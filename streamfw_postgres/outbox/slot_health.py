@@ -1,4 +1,4 @@
-"""Makes an app unhealthy while its outbox cannot write into the log, also if it runs no relay."""
+"""Makes an app unhealthy while its outbox cannot write into the write-ahead log, even if it runs no relay."""
 
 from __future__ import annotations
 
@@ -15,70 +15,78 @@ from streamfw_postgres.publish.emit_slots import MISSING, READY, STATE_SQL, USAB
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 log = logging.getLogger("streamfw.postgres")
-ON_PRIMARY = 5.0  # seconds between two looks. There, only health depends on them
-ON_STANDBY = 1.0
-_IS_READ: Final = f"select exists (select from pg_replication_slots where slot_name = $1 and active and {USABLE_SQL})"
+PRIMARY_POLL_INTERVAL = 5.0  # seconds. On the primary, only health depends on these checks
+STANDBY_POLL_INTERVAL = 1.0  # seconds
+_IS_SLOT_ACTIVE: Final = (
+    f"select exists (select from pg_replication_slots where slot_name = $1 and active and {USABLE_SQL})"
+)
 
 
-class _Host(Protocol):
-    """See `PostgresConnection`."""
+class _PublishingHost(Protocol):
+    """The part of `PostgresConnection` that this module needs."""
 
     publishing: DedicatedConnection
 
 
 class OutboxSlotHealth(Component):
-    """Looks at the slots `names` of the app's broker `store`. `former`: those that it would have without ``slot=``."""
+    """Polls the outbox's replication slots, and reports those that cannot be used.
+
+    - `store`: the name of the app's broker that has the outbox.
+    - `slot_names`: the slots to poll.
+    - `former_slots`: the slots that the outbox would have without ``slot=``.
+    """
 
     name = "outbox_slots"
 
-    def __init__(self, store: str, slots: EmitSlots, names: Sequence[str], former: Sequence[str]) -> None:
+    def __init__(self, store: str, slots: EmitSlots, slot_names: Sequence[str], former_slots: Sequence[str]) -> None:
         self._store = store
         self._slots = slots
-        self._names = names
-        self._former = former
+        self._slot_names = slot_names
+        self._former_slots = former_slots
         self._primary: DedicatedConnection
-        self._standby: DedicatedConnection | None = None
-        self._seen: set[str] = set()
-        self._read_on_primary: set[str] = set()  # by a relay without log_host
+        self._standby: DedicatedConnection | None = None  # set if the slots are on a standby (`log_host`)
+        self._once_ready: set[str] = set()  # slots that have been ready at some time
+        self._active_on_primary: set[str] = set()  # slots that a relay without log_host reads
         self._stopped = Signal()
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
-        self._primary = cast(_Host, app.connection(self._store)).publishing
+        self._primary = cast(_PublishingHost, app.connection(self._store)).publishing
         if self._slots.settings.log_host is not None:
-            self._standby = self._slots.standby()
-        await self._look()
+            self._standby = self._slots.new_standby_connection()
+        await self._check_slots()
         if self._slots.trouble.text is None:
             with suppress(BrokerError):
                 await self._warn_of_former_slots()
 
     async def _warn_of_former_slots(self) -> None:
-        for slot in self._former:
+        for slot in self._former_slots:
             if await (self._standby or self._primary).value(STATE_SQL, slot) == READY:
                 log.warning(
                     "the outbox has slot=%r, and its former slot %s still exists. Messages that wait there are only "
                     "sent by a relay without slot=. Afterwards, run `streamfw postgres slots --drop %s`",
-                    *(self._names[0], slot, slot),
+                    *(self._slot_names[0], slot, slot),
                 )
 
     async def run(self) -> None:
         """See `Component.run`."""
         while not self.stopping:
-            await self._stopped.wait_for(ON_PRIMARY if self._standby is None else ON_STANDBY)
+            await self._stopped.wait_for(PRIMARY_POLL_INTERVAL if self._standby is None else STANDBY_POLL_INTERVAL)
             if not self.stopping:
-                await self._look()
+                await self._check_slots()
 
-    async def _look(self) -> None:
+    async def _check_slots(self) -> None:
+        """Read the state of each slot into `EmitSlots.states`."""
         states = self._slots.states
-        with suppress(BrokerError):  # the health of the broker tells that
+        with suppress(BrokerError):  # the broker's own health reports that
             if self._standby is None:
-                for slot in self._names:
+                for slot in self._slot_names:
                     states[slot] = await self._primary.value(STATE_SQL, slot)
             else:
-                await self._slots.look_at_standby(self._standby, self._primary, self._names)
-                faulty = [slot for slot in self._names if not self._slots.is_ready(slot)]
-                self._read_on_primary = {slot for slot in faulty if await self._primary.value(_IS_READ, slot)}
-        self._seen.update(slot for slot in self._names if states.get(slot) == READY)
+                await self._slots.check_standby(self._standby, self._primary, self._slot_names)
+                faulty = [slot for slot in self._slot_names if not self._slots.is_ready(slot)]
+                self._active_on_primary = {slot for slot in faulty if await self._primary.value(_IS_SLOT_ACTIVE, slot)}
+        self._once_ready.update(slot for slot in self._slot_names if states.get(slot) == READY)
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -90,11 +98,15 @@ class OutboxSlotHealth(Component):
             await self._standby.close()
 
     def health(self) -> Health:
-        """See `Component.health`. An app may have a broker that it never stores for, and that has no relay."""
+        """See `Component.health`.
+
+        A missing slot that was never needed or ready counts only if all slots are faulty. An app may have a broker that
+        it never stores messages for, and that has no relay.
+        """
         slots = self._slots
-        faulty = [slot for slot in self._names if not slots.is_ready(slot) and slot not in self._read_on_primary]
+        faulty = [slot for slot in self._slot_names if not slots.is_ready(slot) and slot not in self._active_on_primary]
         for slot in faulty:
-            is_used = slot in slots.needed or slot in self._seen or slots.states[slot] != MISSING
-            if is_used or len(faulty) == len(self._names):
-                return Health(False, f"the outbox refuses messages, because {slots.fault(slot)}")
+            is_used = slot in slots.needed or slot in self._once_ready or slots.states[slot] != MISSING
+            if is_used or len(faulty) == len(self._slot_names):
+                return Health(False, f"the outbox refuses messages, because {slots.describe_fault(slot)}")
         return Health(True, slots.trouble.text or "")

@@ -1,19 +1,22 @@
-"""The table of tracked messages."""
+"""The migrations and the SQL of the table of tracked messages, which `PostgresTrackedMessages` uses."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.migrations import MigrationSeries
 
 __all__ = ["TRACKED", "TrackedStatements"]
 
 
-TRACKED: Final = Part.read("tracked")
+TRACKED: Final = MigrationSeries.read("tracked")
 
 
 class TrackedStatements:
-    """Sorted by id, so that two processes cannot deadlock."""
+    """The statements on tracked messages.
+
+    Writes lock rows in the order of their ids, so that two processes cannot deadlock.
+    """
 
     # $1 message ids, $2 brokers, $3 seconds until they are due, $4 keys, $5 headers, $6 bodies, $7 receipts.
     ADD = """

@@ -1,1 +1,3 @@
-"""A service's own tables as queues: the catalog, the checks at start, and the statements of the three forms."""
+"""A service's own tables as queues: reading their definitions, checking them, and claiming, settling and inserting
+rows.
+"""

@@ -1,4 +1,4 @@
-"""Reads the shape of a service's table, in one statement that any driver can send."""
+"""Reads the definition of a service's own table from the catalog, in one statement that any driver can send."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 import msgspec
 
-from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind, TableFacts
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, ColumnKind, TableFacts
 from streamfw.errors import BrokerRefused
 
 # $1 the name as it is stored, or in the syntax of SQL. Row-level security hides nothing only if a policy allows
 # everything and no restrictive one applies.
-_SHAPE: Final = """
+_TABLE_INFO_SQL: Final = """
 select json_build_object(
   'oid', c.oid::bigint, 'schema', n.nspname, 'name', c.relname, 'is_view', c.relkind not in ('r', 'p'),
   'columns', (select coalesce(json_object_agg(a.attname, json_build_object(
@@ -67,7 +67,7 @@ where position(replace(c.relname, '"', '') in replace(g.name, '"', '')) > 0 and 
     or g.name in (s.plain, s.short, s.whole, s.schema || '.' || s.quoted, n.nspname || '.' || s.quoted))
 order by s.visible and c.relname = g.name desc limit 1"""
 
-_KINDS: Final[Mapping[str, Kind]] = {
+_KIND_BY_BASE_TYPE: Final[Mapping[str, ColumnKind]] = {
     **dict.fromkeys(("int8", "int4", "int2"), "integer"),
     **dict.fromkeys(("numeric", "float8", "float4"), "number"),
     **dict.fromkeys(("text", "varchar", "bpchar", "citext"), "text"),
@@ -80,9 +80,14 @@ _KINDS: Final[Mapping[str, Kind]] = {
 }
 
 
-class Column(ColumnFacts, frozen=True, kw_only=True):
-    """`base`: the name of the type below its domains, with its `modifier`. `always`: an identity column that is
-    ``generated always``. `default`: its SQL, or empty."""
+class ColumnInfo(ColumnFacts, frozen=True, kw_only=True):
+    """A column as the catalog describes it.
+
+    - `base`: the name of the type below its domains, with its `modifier`.
+    - `always`: it is an identity column that is ``generated always``.
+    - `may_update`: the current user has that privilege.
+    - `default`: its SQL, or empty.
+    """
 
     base: str
     modifier: int
@@ -91,43 +96,49 @@ class Column(ColumnFacts, frozen=True, kw_only=True):
     default: str = ""
 
     def __post_init__(self) -> None:
-        derive = partial(msgspec.structs.force_setattr, self)
-        derive("kind", "enum" if self.labels else _KINDS.get(self.base, "other"))
-        derive("loose", self.loose or self.base in ("interval", "jsonb"))
+        set_field = partial(msgspec.structs.force_setattr, self)
+        set_field("kind", "enum" if self.labels else _KIND_BY_BASE_TYPE.get(self.base, "other"))
+        set_field("loose", self.loose or self.base in ("interval", "jsonb"))
         if self.kind == "integer":
-            derive("largest", 2 ** (8 * int(self.base[-1]) - 1) - 1)
+            # The last digit of int2, int4 and int8 is the size in bytes.
+            set_field("largest", 2 ** (8 * int(self.base[-1]) - 1) - 1)
         if self.base in ("varchar", "bpchar") and self.modifier >= 0:
-            derive("length", self.modifier - 4)
+            set_field("length", self.modifier - 4)  # the modifier includes a header of 4 bytes
 
 
-class Shape(TableFacts, frozen=True, kw_only=True):
+class TableInfo(TableFacts, frozen=True, kw_only=True):
     """A table as the current user sees it.
 
-    - `has_triggers`: it or its partitions may have some.
+    - `has_triggers`: it or its partitions may have triggers.
     - `in_utc`: the session's time zone is UTC.
     """
 
     oid: int
     schema: str
     name: str
-    columns: Mapping[str, Column]
-    rights: set[str]
-    has_schema: bool
+    columns: Mapping[str, ColumnInfo]
+    rights: set[str]  # the user's privileges on the table
+    has_schema: bool  # the user may use the schema
     has_rules: bool
-    has_children: bool
-    hides_rows: bool
+    has_children: bool  # other tables inherit from it
+    hides_rows: bool  # row-level security may hide rows
     has_triggers: bool
     in_utc: bool
     user: str
 
 
-async def read_shape(value: Callable[[str, Sequence[object]], Awaitable[str | None]], table: str) -> Shape:
-    """Return the shape of a table. `value` sends a statement under the user's ``search_path``, and returns its first
-    column. Raises `BrokerRefused` if there is no such table."""
-    found = await value(_SHAPE, [table])
-    if found is None:
+async def read_table_info(
+    fetch_value: Callable[[str, Sequence[object]], Awaitable[str | None]], table: str
+) -> TableInfo:
+    """Return the definition of a table.
+
+    `fetch_value` sends a statement under the user's ``search_path``, and returns its first column. Raises
+    `BrokerRefused` if there is no such table.
+    """
+    as_json = await fetch_value(_TABLE_INFO_SQL, [table])
+    if as_json is None:
         raise BrokerRefused(
             f"Postgres: there is no table {table!r} in the search_path: check its spelling and case, write "
             "'schema.table', or create it (`streamfw postgres ddl` prints one)"
         )
-    return msgspec.json.decode(found, type=Shape)
+    return msgspec.json.decode(as_json, type=TableInfo)

@@ -1,4 +1,7 @@
-"""The transactions that hold rows of a service's table in the row lock form. See `Locking`."""
+"""The transactions that lock claimed rows of a service's own table, in the row lock form.
+
+Each class implements `ClaimTransaction`: it begins a transaction, claims rows in it, and later commits their outcomes.
+"""
 
 from __future__ import annotations
 
@@ -8,111 +11,136 @@ from collections.abc import Callable, Sequence
 import asyncpg
 
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.table import DONE, Ending
-from streamfw.brokerkit.own_tables.rows import Spared, TableRow
-from streamfw_postgres.rowlock.locked_claims import HandlerClaimConnection, LockedClaim, nothing
+from streamfw.brokerkit.leases.table import DONE, RowUpdate
+from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
+from streamfw_postgres.rowlock.locked_claims import HandlerClaimConnection, LockedClaim, write_nothing
 from streamfw_postgres.sessions.dedicated import DedicatedConnection, PinnedConnection
 from streamfw_postgres.sessions.pool import HandlerPool
-from streamfw_postgres.sessions.pooler import local
-from streamfw_postgres.sessions.settings import PLANS, Session
+from streamfw_postgres.sessions.pooler import set_local_sql
+from streamfw_postgres.sessions.settings import PLANNER_SETTINGS, Session
 from streamfw_postgres.sessions.shared import SessionPool
 
 from .rows import OwnRows
 
 
-class _Lock:
-    _role: DedicatedConnection
+class _LockingTransaction:
+    """The part that both kinds of transaction share.
 
-    def __init__(self, rows: OwnRows) -> None:
-        self._rows = rows
+    A subclass sets `_connection` when it has begun its transaction.
+    """
 
-    async def _locked(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
-        async def take(_: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
-            claims = self._rows.claims
-            if None not in claims.built:
-                claims.built[None] = (claims.locked(),)
-            return await self._role.fetch(claims.built[None][0], *values)
+    _connection: DedicatedConnection
 
-        return self._rows.delivered(await self._rows.records(take, want, inline, claim, spared), claim)
+    def __init__(self, own_rows: OwnRows) -> None:
+        self._own_rows = own_rows
+
+    async def _lock_rows(self, limit: int, max_body: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Claim up to `limit` rows by locking them in the open transaction."""
+
+        async def send_claim(_: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
+            claims = self._own_rows.claims
+            if None not in claims.cache:
+                claims.cache[None] = (claims.claim_by_row_lock(),)
+            return await self._connection.fetch(claims.cache[None][0], *values)
+
+        return self._own_rows.to_deliveries(
+            await self._own_rows.claim_records(send_claim, limit, max_body, claim, skipped), claim
+        )
 
     async def ping(self) -> None:
-        await self._role.fetch("select")
+        await self._connection.fetch("select")
 
-    async def _write(self, endings: Sequence[Ending[TableRow]]) -> None:
-        rows = self._rows.on(self._role)
-        if all(one.kind == DONE for one in endings):
-            await rows.finish([one.row for one in endings])
+    async def _write_outcomes(self, updates: Sequence[RowUpdate[TableRow]]) -> None:
+        own_rows = self._own_rows.on_connection(self._connection)
+        if all(update.action == DONE for update in updates):
+            await own_rows.acknowledge([update.row for update in updates])
         else:
-            await rows.write(endings)
+            await own_rows.write(updates)
 
 
-class SessionLock(_Lock):
-    """On a session that the process lends. `idle`: seconds after which the server ends a silent one."""
+class SessionLocking(_LockingTransaction):
+    """Locks rows on a session that is borrowed from the process's pool, for handlers that run outside this transaction.
 
-    def __init__(self, rows: OwnRows, pool: SessionPool, idle: float, broke: Callable[[], None]) -> None:
-        super().__init__(rows)
+    - `idle_timeout`: seconds without a statement after which the server ends the session.
+    - `on_broken`: is called if the session ends while it holds the rows.
+    """
+
+    def __init__(
+        self, own_rows: OwnRows, pool: SessionPool, idle_timeout: float, on_broken: Callable[[], None]
+    ) -> None:
+        super().__init__(own_rows)
         self._pool = pool
-        self._idle = idle
-        self._broke = broke
+        self._idle_timeout = idle_timeout
+        self._on_broken = on_broken
         self._session: Session | None = None
 
-    async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         session = await self._pool.lend()
         self._session = session
-        session.add_termination_listener(self._ended)
-        self._role = PinnedConnection(f"holding rows of {self._rows.sql.table.name!r}", session, self._pool.timeout)
-        waits = self._pool.own(self._pool.timeout)["lock_timeout"]
-        settings = {"lock_timeout": waits, "idle_in_transaction_session_timeout": f"{self._idle * 1000:.0f}"}
-        await self._role.run(lambda connection: connection.execute(f"begin; {local(settings)}"))
-        return await self._locked(want, inline, claim, spared)
+        session.add_termination_listener(self._on_termination)
+        self._connection = PinnedConnection(
+            f"holding rows of {self._own_rows.sql.table.name!r}", session, self._pool.timeout
+        )
+        lock_timeout = self._pool.settings_for(self._pool.timeout)["lock_timeout"]
+        settings = {
+            "lock_timeout": lock_timeout,
+            "idle_in_transaction_session_timeout": f"{self._idle_timeout * 1000:.0f}",
+        }
+        await self._connection.run(lambda connection: connection.execute(f"begin; {set_local_sql(settings)}"))
+        return await self._lock_rows(limit, max_inline_bytes, claim, skipped)
 
-    def _ended(self, _: object) -> None:
-        self._broke()
+    def _on_termination(self, _: object) -> None:
+        self._on_broken()
 
-    async def commit(self, endings: Sequence[Ending[TableRow]], leased: Sequence[TableRow]) -> None:
-        if endings:
-            await self._write(endings)
+    async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        if updates:
+            await self._write_outcomes(updates)
         if leased:
-            await self._rows.on(self._role).lease(leased)
-        await self._role.run(lambda connection: connection.execute("commit"))
+            await self._own_rows.on_connection(self._connection).lease(leased)
+        await self._connection.run(lambda connection: connection.execute("commit"))
 
-    async def drop(self) -> None:
+    async def discard(self) -> None:
         session = self._session
         self._session = None
         if session is not None:
-            session.remove_termination_listener(self._ended)
-            await self._role.close()
-            self._pool.take_back(session)  # which ends it within a transaction
+            session.remove_termination_listener(self._on_termination)
+            await self._connection.close()
+            self._pool.return_lent(session)  # the pool closes a session that is still in a transaction
 
 
-class HandlerLock(_Lock):
-    """On a connection of the handlers' pool. The handler runs in this transaction, without a time limit from us."""
+class HandlerLocking(_LockingTransaction):
+    """Locks rows on a connection of the handlers' pool. The handler runs in this transaction, and we set no time limit.
 
-    def __init__(self, rows: OwnRows, pool: HandlerPool, timeout: float, broke: Callable[[], None]) -> None:
-        super().__init__(rows)
+    `on_broken` is called if the connection is lost while it holds the rows.
+    """
+
+    def __init__(self, own_rows: OwnRows, pool: HandlerPool, timeout: float, on_broken: Callable[[], None]) -> None:
+        super().__init__(own_rows)
         self._timeout = timeout
 
-        def lost(claim: LockedClaim) -> None:
+        def on_lost(claim: LockedClaim) -> None:
             claim.lost = True
-            broke()
+            on_broken()
 
-        self.holder = HandlerClaimConnection(pool, lost, local(PLANS))
+        self.holder = HandlerClaimConnection(pool, on_lost, set_local_sql(PLANNER_SETTINGS))
         self.locked = LockedClaim(self.holder, math.inf)
         self.holder.claim = self.locked
 
-    async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         await self.holder.begin()
-        self._role = PinnedConnection("claiming for a handler's transaction", self.holder.connection, self._timeout)
+        self._connection = PinnedConnection(
+            "claiming for a handler's transaction", self.holder.connection, self._timeout
+        )
         claim.until = math.inf
-        rows = await self._locked(want, inline, claim, spared)
+        rows = await self._lock_rows(limit, max_inline_bytes, claim, skipped)
         for row in rows:
             row.bundle = claim.token
         return rows
 
-    async def commit(self, endings: Sequence[Ending[TableRow]], leased: Sequence[TableRow]) -> None:
-        if endings:
-            await self._write(endings)
-        await self.holder.end(self.locked, nothing)
+    async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        if updates:
+            await self._write_outcomes(updates)
+        await self.holder.end(self.locked, write_nothing)
 
-    async def drop(self) -> None:
+    async def discard(self) -> None:
         await self.holder.drop()

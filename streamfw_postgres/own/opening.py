@@ -1,4 +1,4 @@
-"""Opens subscriptions to a service's tables, after checking them against the server."""
+"""Opens subscriptions to a service's own tables, after checking each table and the service's SQL against the server."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, Ending
+from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, RowUpdate
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.rows import TableRow
-from streamfw.brokerkit.own_tables.rules import body_columns, check_lost_columns, warn_of_index
+from streamfw.brokerkit.own_tables.rules import body_columns, check_lost_columns, warn_of_missing_index
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
-from streamfw_postgres.consume.host import Host
+from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.settling import LOCK_TIMEOUT
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
-from .catalog import Shape, read_shape
-from .checks import check_subscriber, index_of, refuse
-from .sql import TableSql, statement_of
+from .catalog import TableInfo, read_table_info
+from .checks import check_subscriber, claim_index_sql, refuse
+from .sql import TableSql, embeddable
 
 if TYPE_CHECKING:
     from streamfw.brokerkit.own_tables.source import RowSource
@@ -35,15 +35,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("streamfw.postgres")
 T = TypeVar("T")
-SESSIONS: Final = 2
+SHARED_SESSIONS: Final = 2
 """Shared sessions for claims and settlements. One more renews."""
-# The condition of an index may have neither the time nor a subquery, and its advice is one line.
-_CHANGING: Final = re.compile(
+# Matches a ``where=`` that may not fit into a suggested index. The condition of an index may have neither the time nor
+# a subquery, and the suggestion is one line, so it cannot have a comment.
+_NOT_INDEXABLE: Final = re.compile(
     r"\b(?!(?:in|and|or|not|any)\b)\w+\s*\(|\b(?:select\b|current_|localtime)|--", re.IGNORECASE
 )
 
 
-def claims_of(subscription: Subscription, pool_size: int) -> int:
+def max_open_claims(subscription: Subscription, pool_size: int) -> int:
     """Return how many connections may hold the locked rows of a subscription. Without leases, a slow row keeps its
     claim, and the other workers need further ones."""
     assert isinstance(subscription.source, QueueTable)
@@ -53,156 +54,174 @@ def claims_of(subscription: Subscription, pool_size: int) -> int:
 
 
 class OwnTables:
-    """The tables of one connection. Their sessions keep the user's ``search_path``, for triggers and for SQL of the
-    service. `decoders`: by name and group. `oids`: of the subscribers' tables, by the name that they were given."""
+    """Opens the sources for the own tables of one connection.
 
-    def __init__(self, host: Host, database: Database, decoders: Mapping[tuple[str, str], object]) -> None:
+    Their sessions keep the user's ``search_path``, for triggers and for SQL of the service.
+
+    - `decoders`: the handlers' decoders, by name and group.
+    - `oids`: those of the subscribers' tables, by the name that the subscriber gave the table.
+    """
+
+    def __init__(self, host: SourceHost, database: Database, decoders: Mapping[tuple[str, str], object]) -> None:
         self._host = host
         self._database = database
         self._decoders = decoders
         self.oids: dict[str, int] = {}
         timeout = host.settings.command_timeout
-        self.sessions = SessionPool("own tables", database.connect, SESSIONS, timeout, for_users=True)
-        self.renewing = SessionPool("renewing own tables", database.connect, 1, timeout, for_users=True)
+        self.sessions = SessionPool("own tables", database.connect, SHARED_SESSIONS, timeout, for_own_tables=True)
+        self.renewal_sessions = SessionPool("renewing own tables", database.connect, 1, timeout, for_own_tables=True)
 
-    async def shape(self, table: QueueTable) -> Shape:
-        """Read the catalog. Raises `BrokerError`."""
-        role = SharedConnection(f"reading the shape of {table.table!r}", self.sessions)
-        return await read_shape(lambda sql, values: role.value(sql, *values), table.table)
+    async def read_info(self, table: QueueTable) -> TableInfo:
+        """Read the table's definition from the catalog. Raises `BrokerError`."""
+        connection = SharedConnection(f"reading the shape of {table.table!r}", self.sessions)
+        return await read_table_info(lambda sql, values: connection.value(sql, *values), table.table)
 
-    async def rows(self, subscription: Subscription, table: QueueTable) -> OwnRows:
-        """Return the statements for a subscription. Raises `BrokerRefused` with all that is wrong with the table."""
+    async def open_rows(self, subscription: Subscription, table: QueueTable) -> OwnRows:
+        """Check the table, and return the `OwnRows` that claims and settles its rows for a subscription.
+
+        Raises `BrokerRefused` with all that is wrong with the table.
+        """
         from .unseen import LeasedOwnRows
 
-        shape = await self.shape(table)
+        info = await self.read_info(table)
         host = self._host
-        check_subscriber(table, shape, subscription)
-        self.oids[table.table] = shape.oid
-        sql = TableSql(table, shape)
+        check_subscriber(table, info, subscription)
+        self.oids[table.table] = info.oid
+        sql = TableSql(table, info)
         name = f"table {table.table!r}"
-        reading = SharedConnection(f"claiming from {name}", self.sessions)
-        roles = (
-            SharedConnection(f"settling in {name}", self.sessions, patience=LOCK_TIMEOUT),
-            reading,
-            SharedConnection(f"renewing in {name}", self.renewing),
+        claim_connection = SharedConnection(f"claiming from {name}", self.sessions)
+        connections = (
+            SharedConnection(f"settling in {name}", self.sessions, lock_wait=LOCK_TIMEOUT),
+            claim_connection,
+            SharedConnection(f"renewing in {name}", self.renewal_sessions),
         )
         decoder = self._decoders.get((subscription.name, subscription.group))
-        columns = await self._columns(reading, sql, decoder)
+        columns = await self._read_body_columns(claim_connection, sql, decoder)
 
         async def read_columns() -> Mapping[str, str]:
-            changed = await self.shape(table)
-            check_subscriber(table, changed, subscription)
-            found = await self._columns(reading, TableSql(table, changed), decoder)
-            check_lost_columns(table, own.claims.columns.keys() - found.keys(), decoder, log)
-            return found
+            current_info = await self.read_info(table)
+            check_subscriber(table, current_info, subscription)
+            current_columns = await self._read_body_columns(claim_connection, TableSql(table, current_info), decoder)
+            check_lost_columns(table, own_rows.claims.columns.keys() - current_columns.keys(), decoder, log)
+            return current_columns
 
         lease = term_of(table.lease or host.settings.lease)
         schema = host.settings.schema
-        roles[-1].serve(lease)
-        own = LeasedOwnRows(
+        connections[-1].register_lease(lease)
+        own_rows = LeasedOwnRows(
             sql,
             columns,
             read_columns,
             subscription,
-            roles,
+            connections,
             schema,
             host.statements.ensure_queue,
             lease,
             host.settings.poll,
         )
-        await _try_statements(reading, own, subscription)
-        return own
+        await _check_statements(claim_connection, own_rows, subscription)
+        return own_rows
 
-    async def source(self, subscription: Subscription, table: QueueTable) -> RowSource:
-        """Return a source that has not begun. Raises `BrokerError`."""
+    async def open_source(self, subscription: Subscription, table: QueueTable) -> RowSource:
+        """Return a source that has not been started. Raises `BrokerError`."""
         from streamfw_postgres.advisory.locks import AdvisoryLocks
-        from streamfw_postgres.rowlock.source import IDLE
+        from streamfw_postgres.rowlock.source import MIN_IDLE_TIMEOUT
 
         from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
 
-        own = await self.rows(subscription, table)
+        own_rows = await self.open_rows(subscription, table)
         host = self._host
         settings = self._host.settings
         lease = float(table.lease or settings.lease)
         term = term_of(lease)
-        idle = max(lease, IDLE)
+        idle_timeout = max(lease, MIN_IDLE_TIMEOUT)
         if table.form == "lease":
-            return OwnLeaseSource(host, subscription, own, term)
+            return OwnLeaseSource(host, subscription, own_rows, term)
         if table.form == "rowlock":
-            most = claims_of(subscription, settings.pool_size)
-            return OwnLockSource(host, subscription, own, term, idle, self.sessions, most)
-        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, idle)
-        return OwnAdvisorySource(host, subscription, own, term, locks)
+            max_claims = max_open_claims(subscription, settings.pool_size)
+            return OwnLockSource(host, subscription, own_rows, term, idle_timeout, self.sessions, max_claims)
+        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, idle_timeout)
+        return OwnAdvisorySource(host, subscription, own_rows, term, locks)
 
-    async def _columns(self, role: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
+    async def _read_body_columns(self, connection: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
         """Return the columns of the body, with their types. Those that the handler ignores are not read."""
         table = sql.table
-        found = [(one.name, one.base) for one in sql.shape.columns.values()]
+        columns = [(column.name, column.base) for column in sql.info.columns.values()]
         if table.query is not None:
-            query = f"with claimed as (select * from {sql.name}) select * from ({statement_of(table.query)}) q"
-            described = await _tried(role, table, "query=", lambda connection: connection.prepare(query))
-            found = [(one.name, one.type.name) for one in described.get_attributes()]
-        taken, mistakes = body_columns(table, [name for name, _ in found], decoder)
+            query = f"with claimed as (select * from {sql.name}) select * from ({embeddable(table.query)}) q"
+            described = await _try_on_server(connection, table, "query=", lambda connection: connection.prepare(query))
+            columns = [(attribute.name, attribute.type.name) for attribute in described.get_attributes()]
+        needed, mistakes = body_columns(table, [name for name, _ in columns], decoder)
         refuse(table, mistakes)
-        return {name: base for name, base in found if name in taken}
+        return {name: base for name, base in columns if name in needed}
 
 
-async def _tried(
-    role: SharedConnection, table: QueueTable, what: str, work: Callable[[asyncpg.Connection], Awaitable[T]]
+async def _try_on_server(
+    connection: SharedConnection, table: QueueTable, subject: str, work: Callable[[asyncpg.Connection], Awaitable[T]]
 ) -> T:
+    """Run `work` in a transaction.
+
+    If the server refuses it, raise `BrokerRefused` that names the table and `subject`.
+    """
     try:
-        return await role.atomically(work)
+        return await connection.atomically(work)
     except BrokerRefused as error:
         if not isinstance(cause := error.__cause__, asyncpg.PostgresError):
             raise
-        said = str(cause).partition("\n")[0]
-        raise BrokerRefused(f"Postgres: table {table.table!r}: {what} is refused: {said}") from cause
+        reason = str(cause).partition("\n")[0]
+        raise BrokerRefused(f"Postgres: table {table.table!r}: {subject} is refused: {reason}") from cause
 
 
-async def _try_statements(role: SharedConnection, own: OwnRows, subscription: Subscription) -> None:
-    """Let the server plan the service's SQL, which also checks its rights. Warn if claims have no index."""
-    sql = own.sql
-    table = own.sql.table
+async def _check_statements(connection: SharedConnection, own_rows: OwnRows, subscription: Subscription) -> None:
+    """Let the server plan the service's SQL, which also checks its privileges. Warn if claims have no index."""
+    sql = own_rows.sql
+    table = own_rows.sql.table
 
-    async def plan(what: str, statement: str) -> str:
-        lines = await _tried(role, table, what, lambda connection: connection.fetch(f"explain {statement}"))
+    async def explain(subject: str, statement: str) -> str:
+        lines = await _try_on_server(
+            connection, table, subject, lambda connection: connection.fetch(f"explain {statement}")
+        )
         return "\n".join([line[0] for line in lines])
 
     compared = {"id=": sql.ids, "key=": [sql["key"]] if subscription.ordered_by else []}
     for option, columns in compared.items():  # a domain over an enum has an index, but no operators
         if columns:
-            await plan(option, f"select {', '.join(f'{one} = {one}' for one in columns)} from {sql.name}")
+            await explain(option, f"select {', '.join(f'{column} = {column}' for column in columns)} from {sql.name}")
     ordered = subscription.ordered_by is not None
-    order = sql.order("key") if ordered else sql.order("priority", "due")
-    claim = await plan(
+    order = sql.order_by("key") if ordered else sql.order_by("priority", "due")
+    claim_plan = await explain(
         "where=" if table.where else "its claim", f"select from {sql.name} where {sql.ready} order by {order} limit 1"
     )
     if table.query is not None:
-        await plan(
-            "query=", f"with claimed as (select * from {sql.name}) select * from ({statement_of(table.query)}) q"
+        await explain(
+            "query=", f"with claimed as (select * from {sql.name}) select * from ({embeddable(table.query)}) q"
         )
-    for option, statement in _hooks(own):
-        await plan(option, statement)
-    keeps_rows = table.done or table.dead or table.status or table.where or table.queue
-    narrowed = "Index Cond" in claim or any(index.partial for index in sql.shape.indexes)
-    if ("Sort" in claim and "Presorted Key" not in claim and "Merge Append" not in claim) or (
-        keeps_rows and not narrowed
+    for option, statement in _sample_hooks(own_rows):
+        await explain(option, statement)
+    # Rows that this subscriber does not claim.
+    has_other_rows = table.done or table.dead or table.status or table.where or table.queue
+    is_narrowed = "Index Cond" in claim_plan or any(index.partial for index in sql.info.indexes)
+    if ("Sort" in claim_plan and "Presorted Key" not in claim_plan and "Merge Append" not in claim_plan) or (
+        has_other_rows and not is_narrowed
     ):
-        _advise(sql, ordered)
+        _suggest_index(sql, ordered)
 
 
-def _advise(sql: TableSql, ordered: bool) -> None:
+def _suggest_index(sql: TableSql, ordered: bool) -> None:
     table = sql.table
-    changing = _CHANGING.search(table.where or "")
-    open_rows = (sql.waiting if table.queue or changing else sql.pending).removeprefix("true and ").removeprefix("true")
-    index = re.sub(r"\s*\n\s*", " ", index_of(table, sql.name, ordered, open_rows))
-    warn_of_index(
-        table, log, index, " (add the constant parts of where= to the condition of this one)" * bool(changing)
+    not_indexable = _NOT_INDEXABLE.search(table.where or "")
+    pending_condition = (
+        (sql.waiting if table.queue or not_indexable else sql.pending).removeprefix("true and ").removeprefix("true")
+    )
+    index = re.sub(r"\s*\n\s*", " ", claim_index_sql(table, sql.name, ordered, pending_condition))
+    warn_of_missing_index(
+        table, log, index, " (add the constant parts of where= to the condition of this one)" * bool(not_indexable)
     )
 
 
-def _hooks(own: OwnRows) -> Iterator[tuple[str, str]]:
+def _sample_hooks(own_rows: OwnRows) -> Iterator[tuple[str, str]]:
+    """Yield the option's name and the statement of each hook that the table has, filled in for a dummy row."""
     row = TableRow(name="", body=b"", id=None, claim=Claim(0, 0.0))
     for option, kind in (("on_done=", DONE), ("on_retry=", RETRY), ("on_dead=", DEAD)):
-        if own.ends.hook(kind):
-            yield option, own.ends.hooks([Ending(row, kind, 0.0, DeadLetter(""))])[0]
+        if own_rows.settling.hook_for(kind):
+            yield option, own_rows.settling.hook_script([RowUpdate(row, kind, 0.0, DeadLetter(""))])[0]

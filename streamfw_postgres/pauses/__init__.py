@@ -1,1 +1,1 @@
-"""The pauses of groups."""
+"""Stores which groups are paused."""

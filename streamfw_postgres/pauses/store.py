@@ -1,7 +1,8 @@
 """The pauses of groups, stored in Postgres.
 
 A group of the standard table is also paused in its row of ``consumer``, which all claims read. Earlier releases know
-only that row. So a pause that refers to such a row ends with that row's pause, whichever release resumes it.
+only that row. So a pause that refers to such a row ends when that row is no longer paused, whichever release resumes
+it.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.access import Access
+from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.queue import Queue
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.migrations import MigrationSeries
 
-PAUSES: Final = Part.read("pauses")
+PAUSES: Final = MigrationSeries.read("pauses")
 
 # No row if the table is missing. Reading a missing or forbidden table would put an error into the server's log.
-_MAY_READ: Final = """
+_CAN_READ: Final = """
 select has_table_privilege(c.oid, 'select')
 from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 where n.nspname = $1 and c.relname = 'pause'"""
@@ -38,38 +39,38 @@ _REMOVE: Final = "delete from {schema}.pause where queue = $1 and grp = $2 and b
 
 
 class PostgresPauseStore(PauseStore):
-    """See `PauseStore`. Only `add_pause` needs the migration."""
+    """Reads and writes the table of pauses. Only `add_pause` needs the migration."""
 
-    def __init__(self, access: Access, routes: TableRoutes) -> None:
+    def __init__(self, access: DatabaseAccess, routes: TableRoutes) -> None:
         self._access = access
         self._routes = routes
         self._schema = access.settings.schema
-        self._role = access.shared("pauses")
-        self._is_readable = False
+        self._connection = access.new_shared("pauses")
+        self._is_readable = False  # the last read has worked, so the next needs no check
 
     async def pauses(self) -> Sequence[GroupPause]:
-        """See `PauseStore.pauses`."""
+        """See `PauseStore.pauses`. Without the table there are none. Raises `BrokerRefused` if it may not be read."""
         if not self._is_readable:
-            found = await self._role.fetch(_MAY_READ, self._schema)
-            if not found:
+            privilege_rows = await self._connection.fetch(_CAN_READ, self._schema)
+            if not privilege_rows:
                 return ()
-            if not found[0][0]:
-                refused = BrokerRefused(f"Postgres: this role may not read {self._schema}.pause: grant select on it")
-                refused.of_rights = True
-                raise refused
+            if not privilege_rows[0][0]:
+                error = BrokerRefused(f"Postgres: this role may not read {self._schema}.pause: grant select on it")
+                error.of_rights = True
+                raise error
         self._is_readable = False  # after a failure, another server may answer
-        rows = await self._role.fetch(placed(_READ, self._schema))
+        rows = await self._connection.fetch(with_schema(_READ, self._schema))
         self._is_readable = True
         return [GroupPause(*row) for row in rows]
 
     async def add_pause(self, pause: GroupPause) -> None:
         """See `PauseStore.add_pause`."""
-        await self._access.require(PAUSES)
-        await self._role.fetch(placed(_ADD, self._schema), *msgspec.structs.astuple(pause))
+        await self._access.require_tables(PAUSES)
+        await self._connection.fetch(with_schema(_ADD, self._schema), *msgspec.structs.astuple(pause))
 
     async def remove_pause(self, pause: GroupPause) -> None:
         """See `PauseStore.remove_pause`."""
-        await self._role.fetch(placed(_REMOVE, self._schema), *msgspec.structs.astuple(pause))
+        await self._connection.fetch(with_schema(_REMOVE, self._schema), *msgspec.structs.astuple(pause))
 
     def pauses_queue(self, subscription: Subscription) -> bool:
         """See `PauseStore.pauses_queue`."""

@@ -1,7 +1,7 @@
 """Makes sure that ``using=`` writes into the database of its broker.
 
 Equal addresses need no statement. Different ones may still lead to one database, by a pooler or another host name. Then
-both sides are asked who they are, once per process and host.
+both connections query their database's name and their server's start time, once per process and host.
 """
 
 from __future__ import annotations
@@ -9,56 +9,70 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from streamfw.brokerkit.store.callers import may_trust, wrong_database
+from streamfw.brokerkit.store.callers import may_use_unverified, wrong_database_error
 from streamfw.errors import BrokerError
 from streamfw.util.addresses import same_broker
 from streamfw.util.cancellation import to_its_end
-from streamfw.util.waiting import with_loop
+from streamfw.util.waiting import await_with_loop
 from streamfw_postgres.addresses import address_of_dsn, database_address
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .drivers import Candidate
+from .drivers import DriverConnection
 
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
 
-_IDENTITY: Final = "select current_database() || ' ' || extract(epoch from pg_postmaster_start_time())"
-_accepted: set[tuple[str, bool, object]] = set()  # a broker's URL, `strict`, and a caller's place or identity
+_IDENTITY_SQL: Final = "select current_database() || ' ' || extract(epoch from pg_postmaster_start_time())"
+# A broker's URL, `strict`, and the location or identity of a caller's database.
+_accepted: set[tuple[str, bool, object]] = set()
 
 
-async def in_database(candidates: Sequence[Candidate], settings: Settings, strict: bool) -> Candidate:
-    """Return the connection to the broker's database, or raise `ValueError`. `strict` is True if the app has other
-    brokers that a candidate could belong to. `may_trust` decides what happens if the broker is unreachable."""
+async def choose_connection(
+    candidates: Sequence[DriverConnection], settings: Settings, strict: bool
+) -> DriverConnection:
+    """Return the candidate that is connected to the broker's database, or raise `ValueError`.
+
+    `strict` is True if the app has other brokers that a candidate could belong to. `may_use_unverified` decides what
+    happens if the broker is unreachable.
+    """
     for candidate in candidates:
         if (settings.dsn, strict, candidate.place) in _accepted:
             return candidate
     address = address_of_dsn(settings.dsn)
     for candidate in candidates:
-        place = candidate.place
-        if place is not None and same_broker(address, database_address([place[:2]], place[2])):
-            _accepted.add((settings.dsn, strict, place))
+        location = candidate.place
+        if location is not None and same_broker(address, database_address([location[:2]], location[2])):
+            _accepted.add((settings.dsn, strict, location))
             return candidate
-    names = []
+    other_databases = []
     for candidate in candidates:
-        place = candidate.place if candidate.find_place is None else await candidate.find_place()
-        if (settings.dsn, strict, place) in _accepted:
+        location = candidate.place if candidate.find_place is None else await candidate.find_place()
+        if (settings.dsn, strict, location) in _accepted:
             return candidate
-        identity = await candidate.fetch(_IDENTITY, ())
-        key = (settings.dsn, strict, place or identity)
-        if key in _accepted or await with_loop(_has(settings, identity, not may_trust(len(candidates), strict))):
+        identity = await candidate.fetch(_IDENTITY_SQL, ())
+        key = (settings.dsn, strict, location or identity)
+        if key in _accepted or await await_with_loop(
+            _broker_has_identity(settings, identity, not may_use_unverified(len(candidates), strict))
+        ):
             _accepted.add(key)
             return candidate
-        names.append(repr(identity.rpartition(" ")[0]) if place is None else database_address([place[:2]], place[2]))
-    raise wrong_database(address, names)
+        other_databases.append(
+            repr(identity.rpartition(" ")[0]) if location is None else database_address([location[:2]], location[2])
+        )
+    raise wrong_database_error(address, other_databases)
 
 
-async def _has(settings: Settings, identity: str, strict: bool) -> bool:
+async def _broker_has_identity(settings: Settings, identity: str, strict: bool) -> bool:
+    """Return whether the broker's database has this identity.
+
+    If it cannot be queried, raise `ValueError` if `strict`, and else return True.
+    """
     database = settings.database()
-    role = DedicatedConnection("comparing databases", database.connect, settings.command_timeout)
+    connection = DedicatedConnection("comparing databases", database.connect, settings.command_timeout)
     try:
         await database.start()
-        return bool(await role.value(_IDENTITY) == identity)
+        return bool(await connection.value(_IDENTITY_SQL) == identity)
     except BrokerError as error:
         if not strict:
             return True
@@ -67,5 +81,5 @@ async def _has(settings: Settings, identity: str, strict: bool) -> bool:
             f"whether it is the same database ({error}): give both one address, or use App(outbox=)"
         ) from error
     finally:
-        await to_its_end(role.close())
+        await to_its_end(connection.close())
         await to_its_end(database.stop())

@@ -1,14 +1,14 @@
-"""Knows whether the replication slots of an outbox exist, because a message in the log is lost without its slot.
+"""Tracks whether the replication slots of an outbox exist. An outbox can *emit* messages into the write-ahead log, and
+such a message is lost without its slot.
 
-Theory of operation
-    On the primary, the statement that writes a message checks the slot itself. The slots of a standby (`log_host`)
-    cannot be seen from there, so a publish relies on the last look at the standby. A running app looks every second.
-    Without one (``using=``), a publish looks if the last look is too old. A slot that was missing is always looked for
-    again, so a new one counts at once.
+On the primary, the statement that writes a message checks the slot itself. The slots of a standby (`log_host`) cannot
+be seen from there, so a publish relies on the last check of the standby. A running app checks every second. Without one
+(``using=``), a publish checks if the last check is too old. A slot that was missing is always checked again, so a new
+one counts at once.
 
-    A standby that does not answer keeps its slots, so its last answer stays. If a slot was lost meanwhile, its reader
-    reports the gap. If it has never answered, the primary tells whether the slot was ever created, because a first slot
-    is no gap.
+A standby that does not reply keeps its slots, so its last reply stays valid. If a slot was lost meanwhile, its reader
+reports the gap. If the standby has never replied, the primary shows whether the slot was ever created, because a first
+slot is no gap.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from typing import TYPE_CHECKING, Final
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
-from streamfw.util.waiting import with_loop
+from streamfw.util.waiting import await_with_loop
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.emitted import EmittedMessages
-from streamfw_postgres.wal.invalidation import REASON_SQL, why_lost
+from streamfw_postgres.wal.invalidation import REASON_SQL, describe_invalidation
 
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
 
 log = logging.getLogger("streamfw.postgres")
-FRESH = 5.0  # seconds for which a publish relies on a look at the standby
-_ASKING: Final = 2.0  # seconds for a look
-_AWAY: Final = 10.0  # seconds until a publish waits for a standby again that did not answer
+CHECK_VALID_SECONDS = 5.0  # for so long, a publish relies on a check of the standby
+_CHECK_TIMEOUT: Final = 2.0  # seconds
+_UNREACHABLE_COOLDOWN: Final = 10.0  # seconds until a publish waits again for a standby that did not reply
 _PURPOSE: Final = "checking the outbox's slot"
 READY: Final = "ready"
 MISSING: Final = "missing"
@@ -57,29 +57,29 @@ class EmitSlots:
         """The last value of `STATE_SQL` for each slot."""
         self.needed: set[str] = set()
         """The slots for which a publish was refused."""
-        self._names: dict[tuple[str, str], str] = {}
-        self._due: dict[str, float] = {}  # when the look at each slot is too old
-        self._answered: set[str] = set()  # the slots whose state is from the standby
+        self._slot_names: dict[tuple[str, str], str] = {}  # by name and group
+        self._valid_until: dict[str, float] = {}  # by slot: the monotonic time at which its last check becomes too old
+        self._seen_on_standby: set[str] = set()  # the slots whose state is from the standby
         self.trouble = Trouble(log, "checking the outbox's replication slot on log_host")
 
-    def note(self, source: EmittedMessages, group: str) -> None:
-        """Note where a group reads its messages."""
-        self._names[source.name, group] = source.slot_of(group)
+    def register(self, source: EmittedMessages, group: str) -> None:
+        """Record the slot from which a group reads its messages."""
+        self._slot_names[source.name, group] = source.slot_of(group)
 
     def slot_of(self, name: str, group: str) -> str:
         """Return the slot for the messages of a name."""
-        return self._names.get((name, group)) or EmittedMessages(name).slot_of(group)
+        return self._slot_names.get((name, group)) or EmittedMessages(name).slot_of(group)
 
     def is_ready(self, slot: str) -> bool:
-        """Return whether a slot had no fault at the last look."""
+        """Return whether a slot had no fault at the last check."""
         return self.states.get(slot, READY) == READY
 
-    def fault(self, slot: str) -> str:
+    def describe_fault(self, slot: str) -> str:
         """Return why messages cannot be written for a slot."""
         state = self.states.get(slot, MISSING)
         create = "run `streamfw postgres wal --app MODULE:APP` of the relay"
         where = "in this database" if self.settings.log_host is None else f"on log_host {self.settings.log_host}"
-        if self.settings.log_host is not None and slot not in self._answered:
+        if self.settings.log_host is not None and slot not in self._seen_on_standby:
             return (
                 f"log_host {self.settings.log_host} does not answer, and the primary has no sign that replication slot "
                 f"{slot!r} was ever created: check log_host, and {create}"
@@ -90,42 +90,47 @@ class EmitSlots:
                 "choose another Outbox(group=) or Outbox(slot=)"
             )
         return (
-            f"replication slot {slot!r} is lost {where}: {why_lost(state)}. Drop it with `streamfw postgres slots "
+            f"replication slot {slot!r} is lost {where}: {describe_invalidation(state)}. Drop it with `streamfw "
+            "postgres slots "
             f"--drop {slot}`, and {create}"
         )
 
     def is_fresh(self, slot: str) -> bool:
-        """Return whether a publish may rely on the last look at the standby."""
-        return time.monotonic() < self._due.get(slot, 0.0)
+        """Return whether a publish may rely on the last check of the standby."""
+        return time.monotonic() < self._valid_until.get(slot, 0.0)
 
-    def standby(self) -> DedicatedConnection:
+    def new_standby_connection(self) -> DedicatedConnection:
         """Return a new connection to the standby."""
         assert self.settings.log_host is not None
         connect = self.settings.database().at(self.settings.log_host).connect_direct
-        return DedicatedConnection(_PURPOSE, connect, _ASKING)
+        return DedicatedConnection(_PURPOSE, connect, _CHECK_TIMEOUT)
 
-    async def look_at_standby(
-        self, role: DedicatedConnection, primary: DedicatedConnection, slots: Sequence[str]
+    async def check_standby(
+        self, standby: DedicatedConnection, primary: DedicatedConnection, slots: Sequence[str]
     ) -> None:
-        """Note the states of these slots. Raises `BrokerError` if the primary is needed, and does not answer either."""
-        seconds = FRESH
+        """Read the states of these slots into `states`.
+
+        Raises `BrokerError` if the primary is needed, and does not reply either.
+        """
+        valid_for = CHECK_VALID_SECONDS
         try:
-            async with asyncio.timeout(_ASKING):
+            async with asyncio.timeout(_CHECK_TIMEOUT):
                 for slot in slots:
-                    self.states[slot] = await role.value(STATE_SQL, slot)
-                    self._answered.add(slot)
+                    self.states[slot] = await standby.value(STATE_SQL, slot)
+                    self._seen_on_standby.add(slot)
         except (BrokerError, TimeoutError) as error:
-            role.terminate()
+            standby.terminate()
             self.trouble.failed(error)
-            seconds = _AWAY
+            valid_for = _UNREACHABLE_COOLDOWN
         else:
             self.trouble.worked()
         for slot in slots:
-            if slot not in self._answered and self.states.get(slot) != READY:
+            if slot not in self._seen_on_standby and self.states.get(slot) != READY:
                 self.states[slot] = READY if await self._was_created(primary, slot) else MISSING
-        self._due.update(dict.fromkeys(slots, time.monotonic() + seconds))
+        self._valid_until.update(dict.fromkeys(slots, time.monotonic() + valid_for))
 
     async def _was_created(self, primary: DedicatedConnection, slot: str) -> bool:
+        """Return whether the primary has a sign that this slot was ever created."""
         from streamfw_postgres.wal.publications import has_had_slot
         from streamfw_postgres.wal.slot_records import SlotRecords
 
@@ -133,16 +138,19 @@ class EmitSlots:
             return True
         return bool(await SlotRecords(primary, self.settings.schema).read(slot))  # its publication has another name
 
-    async def look_once(self, slot: str) -> None:
-        """Look at the standby from any thread, also without an event loop. Raises `BrokerError`."""
+    async def check_standby_once(self, slot: str) -> None:
+        """Check the standby on temporary connections, from any thread, even without an event loop.
 
-        async def look() -> None:
-            role = self.standby()
-            primary = DedicatedConnection(_PURPOSE, self.settings.database().connect_direct, _ASKING)
+        Raises `BrokerError`.
+        """
+
+        async def check() -> None:
+            standby = self.new_standby_connection()
+            primary = DedicatedConnection(_PURPOSE, self.settings.database().connect_direct, _CHECK_TIMEOUT)
             try:
-                await self.look_at_standby(role, primary, [slot])
+                await self.check_standby(standby, primary, [slot])
             finally:
-                await role.close()
+                await standby.close()
                 await primary.close()
 
-        await with_loop(look())
+        await await_with_loop(check())

@@ -1,4 +1,7 @@
-"""Writes messages of an outbox into the log, in the transaction that publishes them."""
+"""Writes messages of an outbox into the write-ahead log, in the transaction that publishes them.
+
+A relay reads them through a replication slot. Without that slot they would be lost, so they are refused.
+"""
 
 from __future__ import annotations
 
@@ -7,44 +10,49 @@ from typing import Any, Final
 
 from streamfw.errors import PublishError, Unroutable
 from streamfw.message import Outgoing
-from streamfw_postgres.wal.emitted import packed
+from streamfw_postgres.wal.emitted import pack_message
 
 from .emit_slots import READY, STATE_SQL, USABLE_SQL, EmitSlots
-from .encoding import prepared
+from .encoding import encode_content
 
 _Fetch = Callable[[str, Sequence[Any]], Awaitable[Any]]
 # $1 prefix, $2 contents.
 _EMIT: Final = "select count(pg_logical_emit_message(true, $1, content)) from unnest($2::bytea[]) content"
 # $3 slot. These write nothing without the slot, because nobody could read it later.
-_IF_KEPT: Final = f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and {USABLE_SQL})"
-_IF_READ: Final = (
+_EMIT_IF_SLOT_USABLE: Final = (
+    f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and {USABLE_SQL})"
+)
+_EMIT_IF_SLOT_ACTIVE: Final = (
     f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and active and {USABLE_SQL})"
 )
 
 
 async def emit(fetch: _Fetch, messages: Sequence[Outgoing], group: str, slots: EmitSlots) -> list[PublishError | None]:
-    """Write messages into the log. `fetch`: executes a statement in the transaction, and returns its value. `group`:
-    that of the subscribers. Return an answer per message. Messages that cannot be written are refused beforehand, so
-    the transaction stays usable."""
-    answers: list[PublishError | None] = [prepared(message, slots.settings.max_body)[0] for message in messages]
-    by_name: dict[str, list[int]] = {}
-    for place, message in enumerate(messages):
-        if answers[place] is None:
-            by_name.setdefault(message.name, []).append(place)
-    write = _write if slots.settings.log_host is None else _write_for_standby
-    for name, places in by_name.items():
+    """Write messages into the write-ahead log. Return for each its error, or None.
+
+    Messages that cannot be written are refused beforehand, so the transaction stays usable. `fetch` executes a
+    statement in the transaction, and returns its value. `group` is that of the subscribers.
+    """
+    errors: list[PublishError | None] = [encode_content(message, slots.settings.max_body)[0] for message in messages]
+    indexes_by_name: dict[str, list[int]] = {}
+    for index, message in enumerate(messages):
+        if errors[index] is None:
+            indexes_by_name.setdefault(message.name, []).append(index)
+    write = _write_for_primary if slots.settings.log_host is None else _write_for_standby
+    for name, indexes in indexes_by_name.items():
         slot = slots.slot_of(name, group)
-        if not await write(fetch, name, [packed(messages[place]) for place in places], slot, slots):
+        if not await write(fetch, name, [pack_message(messages[index]) for index in indexes], slot, slots):
             slots.needed.add(slot)
-            for place in places:
-                error = Unroutable(slots.fault(slot), name=name, message_id=messages[place].message_id)
+            for index in indexes:
+                error = Unroutable(slots.describe_fault(slot), name=name, message_id=messages[index].message_id)
                 error.lacks_subscriber = False
-                answers[place] = error
-    return answers
+                errors[index] = error
+    return errors
 
 
-async def _write(fetch: _Fetch, name: str, contents: list[bytes], slot: str, slots: EmitSlots) -> bool:
-    if await fetch(_IF_KEPT, (name, contents, slot)):
+async def _write_for_primary(fetch: _Fetch, name: str, contents: list[bytes], slot: str, slots: EmitSlots) -> bool:
+    """Emit messages if their slot on the primary is usable. Return whether they were written."""
+    if await fetch(_EMIT_IF_SLOT_USABLE, (name, contents, slot)):
         slots.states[slot] = READY
         return True
     slots.states[slot] = await fetch(STATE_SQL, (slot,))
@@ -52,14 +60,15 @@ async def _write(fetch: _Fetch, name: str, contents: list[bytes], slot: str, slo
 
 
 async def _write_for_standby(fetch: _Fetch, name: str, contents: list[bytes], slot: str, slots: EmitSlots) -> bool:
+    """Emit messages if their slot was ready at the last check of the standby. Return whether they were written."""
     was_ready = slots.is_ready(slot)
     if was_ready and not slots.is_fresh(slot):
-        await slots.look_once(slot)
+        await slots.check_standby_once(slot)
     if not slots.is_ready(slot):
-        if await fetch(_IF_READ, (name, contents, slot)):  # the relay has no log_host
+        if await fetch(_EMIT_IF_SLOT_ACTIVE, (name, contents, slot)):  # the relay has no log_host
             return True
         if not was_ready:
-            await slots.look_once(slot)
+            await slots.check_standby_once(slot)
         if not slots.is_ready(slot):
             return False
     await fetch(_EMIT, (name, contents))

@@ -1,4 +1,4 @@
-"""Messages as columns of a statement, and checks of what the table can store."""
+"""Encodes messages as the parameters of an insert, and checks that the standard table can store them."""
 
 from __future__ import annotations
 
@@ -8,58 +8,58 @@ from typing import Any, TypeAlias
 from streamfw.errors import PublishError, Rejected, TooLarge
 from streamfw.message import Outgoing
 from streamfw_postgres.schema import headers
-from streamfw_postgres.schema.content import CONTENT
+from streamfw_postgres.schema.content import CONTENT_COLUMNS
 from streamfw_postgres.schema.fair import FIRST_TURN
 
 Content: TypeAlias = tuple[Any, ...]
 """The values of a message for the columns in `schema.content`."""
-Item: TypeAlias = tuple[Outgoing, Content]
-_WIDTH = len(CONTENT)
+EncodedMessage: TypeAlias = tuple[Outgoing, Content]
+_N_CONTENT = len(CONTENT_COLUMNS)
 
 
-def prepared(message: Outgoing, max_body: int) -> tuple[PublishError | None, Content]:
-    """Return an error if the table cannot store a message, and otherwise its content."""
+def encode_content(message: Outgoing, max_body: int) -> tuple[PublishError | None, Content]:
+    """Return an error and no content if the table cannot store a message. Otherwise return None and its content."""
     # The usual case, with one check for all its text.
     text = f"{message.name}{message.message_id}{message.key or ''}"
-    bare = not (message.delay or message.priority or message.headers.pairs)
-    plain = text.isascii() and "\0" not in text
-    if bare and plain and len(message.body) <= max_body:
+    has_no_options = not (message.delay or message.priority or message.headers.pairs)
+    is_plain_text = text.isascii() and "\0" not in text
+    if has_no_options and is_plain_text and len(message.body) <= max_body:
         return None, (message.message_id, message.key, None, message.body)
     if len(message.body) > max_body:
         text = f"its body of {len(message.body)} bytes is larger than max_body={max_body}"
         return TooLarge(text, name=message.name, message_id=message.message_id), ()
-    wrong = ""
-    if not plain:
-        wrong = text_mistake(message.name) or text_mistake(message.message_id) or text_mistake(message.key or "")
+    mistake = ""
+    if not is_plain_text:
+        mistake = text_mistake(message.name) or text_mistake(message.message_id) or text_mistake(message.key or "")
     try:
-        encoded = headers.encode(message.headers)
+        encoded_headers = headers.encode(message.headers)
     except UnicodeEncodeError:
-        wrong = "a header's name has lone surrogates, which are no text"
-    if not wrong and not -(2**31) <= message.priority < FIRST_TURN:
-        wrong = f"priority={message.priority} is not between -2**31 and 2**30"
-    if not wrong and not 0 <= message.delay < 10**9:
-        wrong = f"delay={message.delay!r} is not a number of seconds from now"
-    if wrong:
-        return Rejected(wrong, name=message.name, message_id=message.message_id), ()
-    return None, (message.message_id, message.key, encoded, message.body)
+        mistake = "a header's name has lone surrogates, which are no text"
+    if not mistake and not -(2**31) <= message.priority < FIRST_TURN:
+        mistake = f"priority={message.priority} is not between -2**31 and 2**30"
+    if not mistake and not 0 <= message.delay < 10**9:
+        mistake = f"delay={message.delay!r} is not a number of seconds from now"
+    if mistake:
+        return Rejected(mistake, name=message.name, message_id=message.message_id), ()
+    return None, (message.message_id, message.key, encoded_headers, message.body)
 
 
-def columns(items: Sequence[Item]) -> list[Any]:
+def to_columns(items: Sequence[EncodedMessage]) -> list[Any]:
     """Return the columns of the content, and then the priorities. A column without any value is null, because each
     element costs as much as the rest of a message."""
     values: list[Any] = []
     for _, content in items:
         values += content
-    found: list[Any] = []
-    for place in range(_WIDTH):
-        column = values[place::_WIDTH]
-        found.append(None if column[0] is None and column.count(None) == len(column) else column)
-    priorities = [m.priority for m, _ in items]
-    found.append(priorities if any(priorities) else None)
-    return found
+    arrays: list[Any] = []
+    for index in range(_N_CONTENT):
+        column = values[index::_N_CONTENT]
+        arrays.append(None if column[0] is None and column.count(None) == len(column) else column)
+    priorities = [message.priority for message, _ in items]
+    arrays.append(priorities if any(priorities) else None)
+    return arrays
 
 
-def queues_of(items: Sequence[Item]) -> dict[str, bool]:
+def has_delayed_by_queue(items: Sequence[EncodedMessage]) -> dict[str, bool]:
     """Return the queues of these messages, and whether some of each are delayed."""
     queues: dict[str, bool] = {}
     for message, _ in items:

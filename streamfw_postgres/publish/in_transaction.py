@@ -18,13 +18,13 @@ from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishE
 from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing
 from streamfw.unit_of_work import too_late
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
 
 from .emit_slots import EmitSlots
 from .emitting import emit
-from .notifications import address_of
-from .publisher import failure
-from .statements import statements_of
+from .notifications import wake_address
+from .publisher import to_publish_error
+from .statements import cached_statements
 from .storing import TableStore, TransactionStore
 
 if TYPE_CHECKING:
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
 
-class Publishing(Protocol):
-    """The parts of a connection that this needs; see `PostgresConnection`."""
+class PublishingHost(Protocol):
+    """The parts of a connection that `TransactionPublisher` needs; see `PostgresConnection`."""
 
     settings: Settings
     pool: HandlerPool
@@ -43,7 +43,7 @@ class Publishing(Protocol):
 
     @property
     def inserts(self) -> TableStore:
-        """Stores what follows the `routes`."""
+        """Stores the messages that `routes` leads into a service's own tables."""
 
     @property
     def pooled(self) -> bool:
@@ -53,12 +53,14 @@ class Publishing(Protocol):
         """Register a queue, so that messages to it are kept."""
 
     def committed(self, queue: str) -> None:
-        """Wake the subscribers of a queue. They look again from the beginning, because later messages may have been
-        claimed before the commit."""
+        """Wake the subscribers of a queue.
+
+        They scan again from the beginning, because later messages may have been claimed before the commit.
+        """
 
 
-class _Job:
-    """The messages of one call, and its answers."""
+class _PublishCall:
+    """The messages of one call, and later for each its error or None."""
 
     __slots__ = ("answers", "messages")
 
@@ -70,60 +72,61 @@ class _Job:
 class TransactionPublisher:
     """Publishes in one transaction. Concurrent publishes are combined into one statement."""
 
-    def __init__(self, host: Publishing) -> None:
+    def __init__(self, host: PublishingHost) -> None:
         self._host = host
         self.schema = host.settings.schema
         self._lock = asyncio.Lock()
-        self._waiting: list[_Job] = []
-        self._queues: set[str] = set()
-        self._over = False
+        self._waiting: list[_PublishCall] = []  # the calls that wait for the lock
+        self._queues_to_wake: set[str] = set()
+        self._is_over = False
 
     async def publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `UnitOfWork.publish`."""
-        job = _Job(messages)
-        self._waiting.append(job)
+        """See `UnitOfWork.publish`. The call that gets the lock also stores the messages of all that wait for it."""
+        call = _PublishCall(messages)
+        self._waiting.append(call)
         try:
             async with self._lock:
-                if job in self._waiting:
-                    jobs = self._waiting
+                if call in self._waiting:
+                    calls = self._waiting
                     self._waiting = []
-                    every = [message for one in jobs for message in one.messages]
-                    answers = too_late(every) if self._over else await self._publish(connection, every)
-                    for one in jobs:
-                        one.answers = answers[: len(one.messages)]
-                        answers = answers[len(one.messages) :]
+                    all_messages = [message for waiting in calls for message in waiting.messages]
+                    errors = too_late(all_messages) if self._is_over else await self._publish(connection, all_messages)
+                    for waiting in calls:
+                        waiting.answers = errors[: len(waiting.messages)]
+                        errors = errors[len(waiting.messages) :]
         finally:
-            if job in self._waiting:  # its caller has given up
-                self._waiting.remove(job)
-        if job.answers is None:
-            why = "another publish in this transaction was cancelled during their common statement"
-            return [OutcomeUnknown(why, name=one.name, message_id=one.message_id) for one in messages]
-        return job.answers
+            if call in self._waiting:  # its caller has given up
+                self._waiting.remove(call)
+        if call.answers is None:
+            reason = "another publish in this transaction was cancelled during their common statement"
+            return [OutcomeUnknown(reason, name=message.name, message_id=message.message_id) for message in messages]
+        return call.answers
 
     async def emit(self, connection: Pooled, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
         """See `UnitOfWork.emit`."""
         async with self._lock:
-            if self._over:
+            if self._is_over:
                 return too_late(messages)
             writing = emit(partial(self._fetch, connection), messages, group, self._host.emit_slots)
-            return await _answered(messages, writing)
+            return await _errors_of(messages, writing)
 
     async def execute(self, connection: Pooled, sql: str, values: Sequence[object]) -> object:
         """See `PostgresUnit.fetch`."""
         async with self._lock:
-            if self._over:
+            if self._is_over:
                 raise BrokerRefused("the transaction of the handler that started this task is over")
             try:
                 return await self._fetch(connection, sql, values)
             except DRIVER_ERRORS as error:
-                raise translated(error, "publishing in a handler's transaction") from error
+                raise translate_error(error, "publishing in a handler's transaction") from error
 
     async def _publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Store messages, and record their queues for `committed`. Return for each message its error or None."""
         # Queues are registered on another connection, so that a registration holds no lock until the commit. A
         # pooler may have no other one left.
         host = self._host
         fetch = partial(self._fetch, connection)
-        sql = statements_of(host.settings.schema)
+        sql = cached_statements(host.settings.schema)
 
         def register(name: str) -> Awaitable[object]:
             return fetch(sql.ensure_queue, [name]) if host.pooled else host.ensure_queue(name)
@@ -131,16 +134,19 @@ class TransactionPublisher:
         store = TransactionStore(sql, host.settings.max_body, fetch, register)
         if host.routes:
             storing = host.routes.divided(messages, store.store, partial(host.inserts.store, fetch))
-            answers = await _answered(messages, storing)
-            for name in {m.name for m, error in zip(messages, answers, strict=True) if error is None}:
+            errors = await _errors_of(messages, storing)
+            for name in {message.name for message, error in zip(messages, errors, strict=True) if error is None}:
                 table = host.routes.table_of(name)
-                self._queues.add(name if table is None else address_of(table, name))
-            return answers
-        answers = await _answered(messages, store.store(messages))
-        self._queues.update(m.name for m, error in zip(messages, answers, strict=True) if error is None)
-        return answers
+                self._queues_to_wake.add(name if table is None else wake_address(table, name))
+            return errors
+        errors = await _errors_of(messages, store.store(messages))
+        self._queues_to_wake.update(
+            message.name for message, error in zip(messages, errors, strict=True) if error is None
+        )
+        return errors
 
     async def _fetch(self, connection: Pooled, sql: str, values: Sequence[Any]) -> Any:
+        """Return the value of a statement, within the time limit of the handlers' pool."""
         deadline = self._host.pool.deadline(connection)
         try:
             return await connection.fetchval(sql, *values)
@@ -148,27 +154,33 @@ class TransactionPublisher:
             deadline.cancel()
 
     async def end(self) -> None:
-        """Wait for publishes that have begun, and refuse later ones, which come from tasks that outlive the handler."""
+        """Wait for publishes that have started, and refuse later ones, which come from tasks that outlive
+        the handler.
+        """
         async with self._lock:
-            self._over = True
+            self._is_over = True
 
     def committed(self) -> None:
         """Wake the subscribers, because the transaction was committed."""
-        for queue in self._queues:
+        for queue in self._queues_to_wake:
             self._host.committed(queue)
 
 
-async def _answered(
+async def _errors_of(
     messages: Sequence[Outgoing], storing: Awaitable[list[PublishError | None]]
 ) -> list[PublishError | None]:
-    """Return the answers of a statement, or its error for each message."""
+    """Await `storing`, and return its error or None for each message. If it raises, all messages get that error."""
     try:
         return await storing
     except BrokerError as error:
-        return [failure(message, error) for message in messages]
+        return [to_publish_error(message, error) for message in messages]
     except DRIVER_ERRORS as error:
-        known = translated(error, "publishing in a handler's transaction")
-        known.__cause__ = error
-        if isinstance(error, asyncpg.InFailedSQLTransactionError):  # the handler's doing, and no trouble of the broker
-            return [TransactionFailed(str(known), name=one.name, message_id=one.message_id) for one in messages]
-        return [failure(message, known) for message in messages]
+        broker_error = translate_error(error, "publishing in a handler's transaction")
+        broker_error.__cause__ = error
+        # The handler has caused it, so it is no trouble of the broker.
+        if isinstance(error, asyncpg.InFailedSQLTransactionError):
+            return [
+                TransactionFailed(str(broker_error), name=message.name, message_id=message.message_id)
+                for message in messages
+            ]
+        return [to_publish_error(message, broker_error) for message in messages]

@@ -1,7 +1,7 @@
 """Wakes subscribers: directly within a process, by NOTIFY in others, and by the poll if a notification is lost.
 
 A transaction with NOTIFY takes a lock for the whole server at its commit. So a publisher notifies *after* its commit,
-in a separate statement, and in a rush every 50 ms. Notifications are only hints.
+in a separate statement, and under load only every 50 ms. Notifications are only hints.
 
 The commit of a caller's transaction notifies by a trigger: see ``migrations/queues/07_wakes.sql``.
 
@@ -25,22 +25,23 @@ import asyncpg
 
 from streamfw.brokerkit.leases.candidate import Candidate
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.election import LeaderElection
 
-FIRST_PAUSE = 0.001
-PAUSE = 0.05
-_RUSH = 600  # publishes per second
-_MOST_KEYS = 8
-CHECK_EVERY = 5.0
-CHECK_WITHIN = 5.0
-JUMP = 10.0  # seconds; smaller changes of the server's clock have no noticeable effect
+MIN_NOTIFY_INTERVAL = 0.001  # seconds
+MAX_NOTIFY_INTERVAL = 0.05  # seconds
+_HIGH_RATE = 600  # publishes per second, from which the interval grows
+_MAX_KEYS = 8  # per payload. With more, all processes are notified
+LISTENER_CHECK_INTERVAL = 5.0  # seconds
+LISTENER_CHECK_TIMEOUT = 5.0  # seconds
+MIN_CLOCK_JUMP = 10.0  # seconds; smaller changes of the server's clock have no noticeable effect
 _HEAD_START = 0.002  # seconds
-_LONGEST_NAME = 7000
+_MAX_NAME_BYTES = 7000
 _NOTIFY = "select pg_notify($1, p) from unnest($2::text[]) p"
+# Sends each payload only to the process that owns its key, if there is one.
 _NOTIFY_OWNERS = """
 select pg_notify($1 || case when c.owner_token = -1 then {schema}.owner_of(c.id, u.key) else '' end, u.payload)
 from unnest($2::text[], $3::text[]) u (payload, key)
@@ -51,7 +52,7 @@ class Wakeable(Protocol):
     """A source that can be woken."""
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Look for rows. With `after` (seconds) or `rescan`, also before the point where claims start to look."""
+        """Check for rows. With `after` (seconds) or `rescan`, also scan before the position at which claims start."""
 
 
 def channel_of(schema: str) -> str:
@@ -59,28 +60,32 @@ def channel_of(schema: str) -> str:
     return f"streamfw_{hashlib.sha256(schema.encode()).hexdigest()[:16]}"
 
 
-def address_of(table: QueueTable, name: str) -> str:
-    """Return what notifications call the rows of a table that were published to `name`. Without a column for it, the
-    name may differ between publisher and subscriber."""
+def wake_address(table: QueueTable, name: str) -> str:
+    """Return the name by which notifications refer to the rows of an own table that were published to `name`.
+
+    If the table has no column for the queue, publisher and subscriber may use different names. So the table's name is
+    used.
+    """
     return name if table.queue else "table " + table.table.replace('"', "").rpartition(".")[2]
 
 
 def notify_at_commit(schema: str, queue: str) -> tuple[str, list[object]]:
-    """Return the statement and the values by which a transaction says that it has changed a due time."""
-    return _NOTIFY, [channel_of(schema), [f"d{_address(queue)}"]]
+    """Return the statement and the values by which a transaction announces that it has changed a due time."""
+    return _NOTIFY, [channel_of(schema), [f"d{_encode_queue(queue)}"]]
 
 
-def _address(queue: str) -> str:
+def _encode_queue(queue: str) -> str:
+    """Return the part of a payload that names a queue: ``=name``, or ``#sha256`` for a long name."""
     raw = queue.encode("utf-8", "surrogatepass")
-    return "=" + queue if len(raw) <= _LONGEST_NAME else f"#{hashlib.sha256(raw).hexdigest()}"
+    return "=" + queue if len(raw) <= _MAX_NAME_BYTES else f"#{hashlib.sha256(raw).hexdigest()}"
 
 
-class Wakes:
-    """The sources of one schema in this process, by queue."""
+class WakeRegistry:
+    """The sources of one schema in this process, by queue, so that publishers and notifications can wake them."""
 
     def __init__(self) -> None:
         self._sources: dict[str, list[Wakeable]] = {}
-        self._addresses: dict[str, str] = {}
+        self._queue_by_payload: dict[str, str] = {}  # the keys are from `_encode_queue`
 
     def __contains__(self, queue: object) -> bool:
         return queue in self._sources
@@ -88,7 +93,7 @@ class Wakes:
     def add(self, queue: str, source: Wakeable) -> None:
         """Add a source."""
         self._sources.setdefault(queue, []).append(source)
-        self._addresses[_address(queue)] = queue
+        self._queue_by_payload[_encode_queue(queue)] = queue
 
     def discard(self, queue: str, source: Wakeable) -> None:
         """Remove a source."""
@@ -96,7 +101,7 @@ class Wakes:
         if source in sources:
             sources.remove(source)
         if not sources and queue in self._sources:
-            del self._sources[queue], self._addresses[_address(queue)]
+            del self._sources[queue], self._queue_by_payload[_encode_queue(queue)]
 
     def wake(self, queue: str, kind: str = "n", but: Container[object] = ()) -> None:
         """Wake the sources of a queue, as a notification of this kind does."""
@@ -104,90 +109,101 @@ class Wakes:
             if source not in but:
                 source.wake(rescan=kind not in ("n", "c"))
                 if kind == "c":
-                    source.wake(1e-6)  # `rescan` would also divide the keys anew
+                    source.wake(1e-6)  # `rescan` would also divide the keys again
 
-    def heard(self, payload: str, but: Container[object] = ()) -> None:
+    def on_notification(self, payload: str, but: Container[object] = ()) -> None:
         """Wake the sources that a notification names, or all for an unknown payload."""
-        if (queue := self._addresses.get(payload[1:])) is not None:
+        if (queue := self._queue_by_payload.get(payload[1:])) is not None:
             self.wake(queue, payload[0], but)
         elif payload[1:2] not in ("=", "#"):
-            self.all()
+            self.wake_all()
 
-    def all(self, but: Container[object] = ()) -> None:
+    def wake_all(self, but: Container[object] = ()) -> None:
         """Wake all sources, because notifications may have been missed."""
         for queue in list(self._sources):
             self.wake(queue, "d", but)
 
-    def has_more(self, than: Container[object]) -> bool:
-        """Return whether there are other sources than these."""
-        return any(source not in than for sources in self._sources.values() for source in sources)
+    def has_other_sources(self, known_sources: Container[object]) -> bool:
+        """Return whether there are sources besides `known_sources`."""
+        return any(source not in known_sources for sources in self._sources.values() for source in sources)
 
 
 # By event loop, database and schema, so that a publish on one connection wakes the sources of all others in the
 # process.
-_shared: WeakValueDictionary[tuple[object, ...], Wakes] = WeakValueDictionary()
+_registries: WeakValueDictionary[tuple[object, ...], WakeRegistry] = WeakValueDictionary()
 
 
-def shared_wakes(*key: object) -> Wakes:
-    """Return the `Wakes` for this key and the running event loop."""
-    place = (id(asyncio.get_running_loop()), *key)
-    wakes = _shared.get(place)
-    if wakes is None:
-        wakes = Wakes()
-        _shared[place] = wakes
-    return wakes
+def shared_wake_registry(*key: object) -> WakeRegistry:
+    """Return the `WakeRegistry` for this key and the running event loop."""
+    full_key = (id(asyncio.get_running_loop()), *key)
+    registry = _registries.get(full_key)
+    if registry is None:
+        registry = WakeRegistry()
+        _registries[full_key] = registry
+    return registry
 
 
 class Notifier:
-    """Sends notifications after commits. While they would slow publishers down, they are sent together after growing
-    pauses."""
+    """Sends notifications after commits.
 
-    def __init__(self, role: DedicatedConnection, schema: str, owner: Supervisor) -> None:
-        self._role = role
+    While they would slow publishers down, it sends them together, at growing intervals.
+    """
+
+    def __init__(self, connection: DedicatedConnection, schema: str, owner: Supervisor) -> None:
+        self._connection = connection
         self._channel = channel_of(schema)
-        self._to_owners = placed(_NOTIFY_OWNERS, schema)
-        self._waiting: dict[str, set[str | None]] = {}  # payloads, with the keys whose owners they are for
-        self._noted = 0
+        self._notify_owners_sql = with_schema(_NOTIFY_OWNERS, schema)
+        # Payload -> the keys whose owners it is for. None stands for all processes.
+        self._pending: dict[str, set[str | None]] = {}
+        self._recent_count = 0  # calls of `notify` since the last statement
         self._tasks = owner.child()
         self._is_sending = False
 
-    def note(self, queue: str, kind: str, here: bool = False, key: str | None = None) -> None:
-        """Notify the other processes, or only those that may have `key`. `here`: this process reads the queue. Its
-        claim gets a head start, because the notification would slow it down."""
-        keys = self._waiting.setdefault(kind + _address(queue), set())
-        keys.add(key if len(keys) < _MOST_KEYS else None)
-        self._noted += 1
+    def notify(self, queue: str, kind: str, is_read_here: bool = False, key: str | None = None) -> None:
+        """Queue a notification for the other processes, or only for those that may own `key`.
+
+        `is_read_here`: this process reads the queue. Its claim gets a head start, because the notification would slow
+        it down.
+        """
+        keys = self._pending.setdefault(kind + _encode_queue(queue), set())
+        keys.add(key if len(keys) < _MAX_KEYS else None)
+        self._recent_count += 1
         if not self._is_sending:
             self._is_sending = True
-            self._tasks.repeat("notifying", self._send, first=_HEAD_START * here)
+            self._tasks.repeat("notifying", self._send_pending, first=_HEAD_START * is_read_here)
 
-    async def _send(self) -> Pause:
-        pause = FIRST_PAUSE
-        while self._waiting:
-            self._noted = 0
+    async def _send_pending(self) -> StepResult:
+        """Send notifications until none is pending. The interval doubles under load, and shrinks otherwise."""
+        interval = MIN_NOTIFY_INTERVAL
+        while self._pending:
+            self._recent_count = 0
             await self.flush()
-            await asyncio.sleep(pause)
-            costly = any(payload[0] == "d" for payload in self._waiting)  # for every process that hears it
-            rush = costly or self._role.busy or self._noted > 1 + _RUSH * pause
-            pause = min(2 * pause, PAUSE) if rush else max(pause / 4, FIRST_PAUSE)
+            await asyncio.sleep(interval)
+            is_costly = any(payload[0] == "d" for payload in self._pending)  # for every process that receives it
+            is_under_load = is_costly or self._connection.busy or self._recent_count > 1 + _HIGH_RATE * interval
+            interval = (
+                min(2 * interval, MAX_NOTIFY_INTERVAL) if is_under_load else max(interval / 4, MIN_NOTIFY_INTERVAL)
+            )
         self._is_sending = False
         return DONE
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Send the waiting notifications. Never raises if the server is away."""
-        waiting = self._waiting
-        self._waiting = {}
-        rows = [(payload, key) for payload, keys in waiting.items() for key in ([None] if None in keys else keys)]
+        """Send the waiting notifications. Never raises if the server is unreachable."""
+        pending = self._pending
+        self._pending = {}
+        rows = [(payload, key) for payload, keys in pending.items() for key in ([None] if None in keys else keys)]
         try:
             if any(key is not None for _, key in rows):
-                await self._role.fetch(self._to_owners, self._channel, *zip(*rows, strict=True), timeout=timeout)
+                await self._connection.fetch(
+                    self._notify_owners_sql, self._channel, *zip(*rows, strict=True), timeout=timeout
+                )
             elif rows:
-                await self._role.fetch(_NOTIFY, self._channel, list(waiting), timeout=timeout)
+                await self._connection.fetch(_NOTIFY, self._channel, list(pending), timeout=timeout)
         except BrokerError:
             pass  # only a hint, which the poll replaces
         except asyncio.CancelledError:
-            for payload, keys in waiting.items():  # `close` sends them
-                self._waiting.setdefault(payload, set()).update(keys)
+            for payload, keys in pending.items():  # `close` sends them
+                self._pending.setdefault(payload, set()).update(keys)
             raise
 
     async def close(self) -> None:
@@ -200,112 +216,122 @@ class ServerClock:
     """Detects when the server's clock is set back. Both clocks are in seconds."""
 
     def __init__(self) -> None:
-        self._ahead: float | None = None  # difference to our monotonic clock
+        self._offset: float | None = None  # the server's clock minus our monotonic one
 
-    def turned_back(self, theirs: float, ours: float) -> float:
-        """Return by how many seconds the clock was set back since the last call, or 0 if it was less than `JUMP`."""
-        ahead = theirs - ours
-        before = self._ahead
-        self._ahead = ahead
-        return before - ahead if before is not None and before - ahead > JUMP else 0.0
+    def seconds_set_back(self, server_time: float, monotonic_time: float) -> float:
+        """Return by how many seconds the clock was set back since the last call, or 0 if it was less than
+        `MIN_CLOCK_JUMP`.
+        """
+        offset = server_time - monotonic_time
+        previous = self._offset
+        self._offset = offset
+        return previous - offset if previous is not None and previous - offset > MIN_CLOCK_JUMP else 0.0
 
 
 class Listener:
-    """Listens for notifications on its own connection. Reconnects, checks itself regularly, and wakes all sources after
-    a gap.
+    """Listens for notifications on its own connection. It reconnects, checks itself regularly, and wakes all sources
+    after a gap.
 
-    The check also reads the server's clock. `turned_back` is called with the seconds by which it was set back.
-    `burst_began` is called for ``p=``. `channels`: those of the election, the schema, and this connection.
+    The same connection takes part in the `LeaderElection`, for `candidate`.
+
+    - `channels`: those of the election, the schema, and this connection.
+    - `is_own_pid`: returns whether a server process belongs to one of our own publishers.
+    - `on_clock_set_back`: is called with the seconds by which the server's clock was set back. The check reads that
+      clock.
+    - `on_burst`: is called for the payload ``p=``.
     """
 
     def __init__(
         self,
-        role: DedicatedConnection,
+        connection: DedicatedConnection,
         channels: tuple[str, str, str],
         poll: float,
-        wakes: Wakes,
+        wakes: WakeRegistry,
         candidate: Candidate,
-        is_own: Callable[[int], bool],
-        turned_back: Callable[[float], Awaitable[None]],
-        burst_began: Callable[[], None],
+        is_own_pid: Callable[[int], bool],
+        on_clock_set_back: Callable[[float], Awaitable[None]],
+        on_burst: Callable[[], None],
         owner: Supervisor,
     ) -> None:
         self._poll = poll
-        self._burst_began = burst_began
+        self._on_burst = on_burst
         self._clock = ServerClock()
-        self._turned_back = turned_back
-        self._role = role
+        self._on_clock_set_back = on_clock_set_back
+        self._connection = connection
         self._channels = channels
         self._wakes = wakes
         self._candidate = candidate
-        self._election = self._new_election()
-        self._is_own = is_own
+        self._election = self._new_election()  # replaced for each new connection
+        self._is_own_pid = is_own_pid
         self._tasks = owner.child()
         self.listening = asyncio.Event()
 
     def _new_election(self) -> LeaderElection:
-        needs_all = partial(self._wakes.has_more, self._candidate.members)
-        return LeaderElection(self._role, self._candidate, self._channels, self._poll, needs_all, self._wakes.all)
+        needs_all = partial(self._wakes.has_other_sources, self._candidate.sources)
+        return LeaderElection(
+            self._connection, self._candidate, self._channels, self._poll, needs_all, self._wakes.wake_all
+        )
 
     def start(self) -> None:
         """Start listening. Subscribers need not wait for it, because they also poll."""
-        if self._election.channels != self._channels:  # the new source may need all
+        if self._election.channels != self._channels:  # the new source may need all channels
             self._candidate.changed.set()
         self._tasks.repeat("listening", self._run)
 
-    async def _run(self) -> Pause:
+    async def _run(self) -> StepResult:
+        """Listen until the connection fails, and return the seconds to wait before the next one."""
         try:
             await self._listen()
         except Exception:
-            self._hang_up()
+            self._disconnect()
             raise
-        self._hang_up()
+        self._disconnect()
         return random.uniform(0.05, 0.1)
 
-    def _hang_up(self) -> None:
-        self._role.terminate()  # which releases its place in the election
-        self._candidate.leave()
+    def _disconnect(self) -> None:
+        self._connection.terminate()  # which releases its place in the election
+        self._candidate.leave_election()
         self.listening.clear()
 
     async def _listen(self) -> None:
         """Listen until the connection ends or gets no notifications any more."""
         ended = asyncio.Event()
 
-        async def begin(connection: asyncpg.Connection) -> None:
-            connection.add_termination_listener(lost)
+        async def subscribe(connection: asyncpg.Connection) -> None:
+            connection.add_termination_listener(on_lost)
             for channel in self._channels:
-                await connection.add_listener(channel, self._heard)
+                await connection.add_listener(channel, self._on_notification)
 
-        def lost(_: object) -> None:
+        def on_lost(_: object) -> None:
             ended.set()
             self._candidate.changed.set()
 
         self._election = self._new_election()
-        await self._role.run(begin)
+        await self._connection.run(subscribe)
         self.listening.set()
-        self._wakes.all()
-        check_at = time.monotonic() + CHECK_EVERY
+        self._wakes.wake_all()
+        check_at = time.monotonic() + LISTENER_CHECK_INTERVAL
         while not ended.is_set():
-            if (left := check_at - time.monotonic()) > 0:
-                await self._election.step(left)
+            if (seconds_left := check_at - time.monotonic()) > 0:
+                await self._election.step(seconds_left)
                 continue
-            check_at = time.monotonic() + CHECK_EVERY
+            check_at = time.monotonic() + LISTENER_CHECK_INTERVAL
             # A connection that was replaced does not listen.
-            ask = "select count(*), extract(epoch from now())::float8 from pg_listening_channels()"
-            channels, now = await self._role.row(ask, timeout=CHECK_WITHIN)
-            if seconds := self._clock.turned_back(now, time.monotonic()):
-                await self._turned_back(seconds)
-            if channels < len(self._election.channels):
+            check_sql = "select count(*), extract(epoch from now())::float8 from pg_listening_channels()"
+            channel_count, now = await self._connection.row(check_sql, timeout=LISTENER_CHECK_TIMEOUT)
+            if seconds := self._clock.seconds_set_back(now, time.monotonic()):
+                await self._on_clock_set_back(seconds)
+            if channel_count < len(self._election.channels):
                 return
 
-    def _heard(self, _connection: object, pid: int, channel: str, payload: object) -> None:
-        self._election.heard(channel, str(payload), pid)
+    def _on_notification(self, _connection: object, pid: int, channel: str, payload: object) -> None:
+        self._election.on_notification(channel, str(payload), pid)
         if payload == "p=":
-            self._burst_began()
-        elif channel != self._channels[0] and not self._is_own(pid):  # our own publishers have woken the sources
-            self._wakes.heard(str(payload), self._candidate.asleep)
+            self._on_burst()
+        elif channel != self._channels[0] and not self._is_own_pid(pid):  # our own publishers have woken the sources
+            self._wakes.on_notification(str(payload), self._candidate.standby_sources)
 
     async def close(self) -> None:
         """Stop listening, and close the connection."""
         await self._tasks.close()
-        await self._role.close()
+        await self._connection.close()

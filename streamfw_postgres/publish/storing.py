@@ -9,8 +9,8 @@ from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerError, PublishError, Rejected, Unavailable, Unroutable
 from streamfw.message import Outgoing, Placed
 
-from .encoding import Item, columns, prepared, text_mistake
-from .publisher import failure
+from .encoding import EncodedMessage, encode_content, text_mistake, to_columns
+from .publisher import to_publish_error
 from .statements import PublishStatements
 
 Fetch: TypeAlias = Callable[[str, Sequence[Any]], Awaitable[Any]]
@@ -18,7 +18,7 @@ Fetch: TypeAlias = Callable[[str, Sequence[Any]], Awaitable[Any]]
 
 
 class TableStore(Protocol):
-    """Stores messages in the tables that their routes lead to."""
+    """Stores messages in the service's own tables that their routes lead to."""
 
     async def store(self, fetch: Fetch, table: QueueTable, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         """Like `TransactionStore.store`."""
@@ -37,29 +37,36 @@ class TransactionStore:
         self._register = register
 
     async def store(self, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        """Store messages with one statement. Return one answer per message. Messages that the table cannot store are
-        refused beforehand, so the transaction stays usable. Errors of the database are raised as they are."""
+        """Store messages, with as few statements as possible. Return for each its error or None.
+
+        Messages that the table cannot store are refused beforehand, so the transaction stays usable. Errors of the
+        database are raised as they are.
+        """
         if (values := single_values(messages, self._max_body)) and await self._fetch(self._sql.publish_single, values):
             return [None]
-        answers: list[PublishError | None] = [None] * len(messages)
+        errors: list[PublishError | None] = [None] * len(messages)
         for index, message in enumerate(messages):
             if message.unique is not None:
-                answers[index] = await store_unique(self._fetch, self._sql.publish_unique, message, self._max_body)
+                errors[index] = await store_unique(self._fetch, self._sql.publish_unique, message, self._max_body)
         for kept in (True, False):
-            items: list[Item] = []
-            places: list[int] = []
+            items: list[EncodedMessage] = []
+            indexes: list[int] = []
             for index, message in enumerate(messages):
                 if message.kept is kept and message.unique is None:
-                    answers[index], content = prepared(message, self._max_body)
-                    if answers[index] is None:
+                    errors[index], content = encode_content(message, self._max_body)
+                    if errors[index] is None:
                         items.append((message, content))
-                        places.append(index)
+                        indexes.append(index)
             if items:
-                for place, error in zip(places, await self._stored(items, kept), strict=True):
-                    answers[place] = error
-        return answers
+                for position, error in zip(indexes, await self._insert_or_register(items, kept), strict=True):
+                    errors[position] = error
+        return errors
 
-    async def _stored(self, items: list[Item], kept: bool) -> list[PublishError | None]:
+    async def _insert_or_register(self, items: list[EncodedMessage], kept: bool) -> list[PublishError | None]:
+        """Insert messages. If they are `kept`, register their unknown queues and insert those again.
+
+        Return their errors.
+        """
         unknown = await self._insert(items, kept)
         refused: dict[str, BrokerError] = {}
         if unknown and kept:
@@ -68,58 +75,68 @@ class TransactionStore:
                     await self._register(name)
                 except BrokerError as error:
                     refused[name] = error
-            again = [item for item in items if item[0].name in unknown and item[0].name not in refused]
-            unknown = [*refused, *(await self._insert(again, kept) if again else ())]
+            retried = [item for item in items if item[0].name in unknown and item[0].name not in refused]
+            unknown = [*refused, *(await self._insert(retried, kept) if retried else ())]
         return [
-            None if message.name not in unknown else self._answer(message, refused.get(message.name))
+            None if message.name not in unknown else self._unknown_queue_error(message, refused.get(message.name))
             for message, _ in items
         ]
 
     @staticmethod
-    def _answer(message: Outgoing, error: BrokerError | None) -> PublishError:
+    def _unknown_queue_error(message: Outgoing, error: BrokerError | None) -> PublishError:
+        """Return the error for a message whose queue is still unknown.
+
+        `error`: why its registration failed, if it did.
+        """
         if error is not None:
-            return failure(message, error)
+            return to_publish_error(message, error)
         if not message.kept:
             return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
-        why = "its queue was created after this transaction had begun, which cannot see it: try the transaction again"
-        return Unavailable(why, name=message.name, message_id=message.message_id)
+        reason = (
+            "its queue was created after this transaction had begun, which cannot see it: try the transaction again"
+        )
+        return Unavailable(reason, name=message.name, message_id=message.message_id)
 
-    async def _insert(self, items: list[Item], kept: bool) -> Sequence[str]:
+    async def _insert(self, items: list[EncodedMessage], kept: bool) -> Sequence[str]:
         """Insert the messages. Return the unknown queues, whose messages were not stored."""
-        sql = self._sql.publish_in_transaction if kept else self._sql.publish_unkept
-        names = [m.name for m, _ in items]
-        delays = [m.delay for m, _ in items]
-        unknown: Sequence[str] = await self._fetch(sql, (names, *columns(items), delays, list(dict.fromkeys(names))))
+        sql = self._sql.publish_in_transaction if kept else self._sql.publish_if_subscribed
+        names = [message.name for message, _ in items]
+        delays = [message.delay for message, _ in items]
+        unknown: Sequence[str] = await self._fetch(sql, (names, *to_columns(items), delays, list(dict.fromkeys(names))))
         return unknown or ()
 
 
 def single_values(messages: Sequence[Outgoing], max_body: int) -> tuple[object, ...] | None:
-    """Return the values for `publish_single`, which costs less than the other statements, if it suits these."""
+    """Return the values for `publish_single`, which costs less than the other statements, or None if it cannot store
+    these messages.
+    """
     if len(messages) != 1:
         return None
     message = messages[0]
     if message.unique is not None or message.delay or message.priority or not message.kept:
         return None
-    error, content = prepared(message, max_body)
+    error, content = encode_content(message, max_body)
     return None if error else (*content, message.name)
 
 
 async def store_unique(
-    fetch: Fetch, sql: str, message: Outgoing, max_body: int, alone: bool = False
+    fetch: Fetch, sql: str, message: Outgoing, max_body: int, is_autocommit: bool = False
 ) -> PublishError | None:
-    """Store a message with a unique key, and note in `Outgoing.unique` what was done. Return an error if the table
-    cannot store it. `alone`: no transaction is open."""
+    """Store a message with a unique key, and record in `Outgoing.unique` what was done.
+
+    Return an error if the table cannot store it. `is_autocommit`: no transaction is open.
+    """
     unique = message.unique
     assert unique is not None
-    error, content = prepared(message, max_body)
+    error, content = encode_content(message, max_body)
     if error is not None:
         return error
     if mistake := text_mistake(unique.key):
         return Rejected(f"unique_key: {mistake}", name=message.name, message_id=message.message_id)
     values = (message.name, unique.key, unique.if_waiting, unique.window)
-    placed = await fetch(sql, (*values, *content, message.priority, message.delay, alone, message.kept))
-    if placed is None:
+    placement = await fetch(sql, (*values, *content, message.priority, message.delay, is_autocommit, message.kept))
+    if placement is None:
         return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
-    unique.placed = Placed(*placed[:2])
-    unique.replaced = tuple(placed[2:])
+    unique.placed = Placed(*placement[:2])
+    unique.replaced = tuple(placement[2:])
     return None

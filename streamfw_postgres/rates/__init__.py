@@ -1,1 +1,1 @@
-"""The rates of limits."""
+"""The store of limits that several processes share: rates and permits."""

@@ -1,4 +1,7 @@
-"""The rates and permits of limits, stored in Postgres."""
+"""The rates and permits of limits that several processes share, stored in Postgres.
+
+A rate limits how many handlers start in a period. A permit is the right to run one handler.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from streamfw.brokerkit.leases.rows import new_token
-from streamfw.brokerkit.leases.term import PERMITS_LEASE, term_of
+from streamfw.brokerkit.leases.term import PERMIT_LEASE_SECONDS, term_of
 from streamfw.contracts.limits import (
     PermitClaim,
     PermitGrant,
@@ -18,11 +21,11 @@ from streamfw.contracts.limits import (
     RateStore,
     StoredPermits,
 )
-from streamfw_postgres.access import Access
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.migrations import current_version
 from streamfw_postgres.schema.queues import QUEUES
-from streamfw_postgres.schema.reserved import DIVIDERS_SQL, RESERVE_PERMITS_SQL, RESERVED_VERSION
+from streamfw_postgres.schema.reserved import COUNT_DIVIDING_SOURCES_SQL, RESERVE_PERMITS_SQL, RESERVED_PERMITS_VERSION
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.wal.change import LogSource
@@ -31,57 +34,65 @@ from .tables import RATES, RESERVE_SQL
 
 
 class PostgresRates:
-    """See `Rates`."""
+    """Reserves starts of handlers under shared rates. See `Rates`."""
 
-    def __init__(self, role: DedicatedConnection, schema: str) -> None:
-        self._role = role
-        self._sql = placed(RESERVE_SQL, schema)
+    def __init__(self, connection: DedicatedConnection, schema: str) -> None:
+        self._connection = connection
+        self._sql = with_schema(RESERVE_SQL, schema)
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
         """See `Rates.reserve`: one statement."""
-        rows = await self._role.fetch(self._sql, scope, member, msgspec.json.encode(claims).decode())
+        rows = await self._connection.fetch(self._sql, scope, member, msgspec.json.encode(claims).decode())
         return [RateGrant(*row) for row in rows]
 
 
 class PostgresPermits:
-    """See `StoredPermits`."""
+    """Reserves the permits of one subscriber in this process.
 
-    def __init__(self, role: DedicatedConnection, schema: str, name: str, group: str, term: float) -> None:
-        self._role = role
-        self._sql = placed(RESERVE_PERMITS_SQL, schema)
+    See `StoredPermits`. `term`: the seconds of their lease.
+    """
+
+    def __init__(self, connection: DedicatedConnection, schema: str, name: str, group: str, term: float) -> None:
+        self._connection = connection
+        self._sql = with_schema(RESERVE_PERMITS_SQL, schema)
         self.term = term
-        self._entry = name, group, new_token()
-        role.serve(term)
+        self._entry = name, group, new_token()  # identifies this process's row
+        connection.register_lease(term)
 
     async def reserve(self, claim: PermitClaim) -> PermitGrant:
         """See `StoredPermits.reserve`: one statement."""
-        return PermitGrant(*await self._role.row(self._sql, *self._entry, *msgspec.structs.astuple(claim)))
+        return PermitGrant(*await self._connection.row(self._sql, *self._entry, *msgspec.structs.astuple(claim)))
 
 
 class PostgresRateStore(RateStore, PermitStore):
-    """See `RateStore` and `PermitStore`."""
+    """Gives a Postgres connection its rates and permits. See `RateStore` and `PermitStore`."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: DatabaseAccess) -> None:
         self._access = access
         self._schema = access.settings.schema
 
     async def rates(self) -> Rates:
         """See `RateStore.rates`."""
-        await self._access.require(RATES)
-        role = SharedConnection("reserving rates", self._access.renewing)
-        role.serve(term_of(PERMITS_LEASE))
-        return PostgresRates(role, self._schema)
+        await self._access.require_tables(RATES)
+        connection = SharedConnection("reserving rates", self._access.renewal_pool)
+        connection.register_lease(term_of(PERMIT_LEASE_SECONDS))
+        return PostgresRates(connection, self._schema)
 
     async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
         """See `PermitStore.permits_of`. The write-ahead log has one reader, which has the whole limit."""
         if isinstance(source, LogSource):
             return None
-        role = self._access.shared("reserving permits")
+        limits_connection = self._access.new_shared("reserving permits")
         schema = self._schema
-        version, _ = await role.run(lambda connection: current_version(connection, schema, QUEUES))
-        if version < RESERVED_VERSION:  # the connection has warned
+        version, _ = await limits_connection.run(lambda connection: current_version(connection, schema, QUEUES))
+        if version < RESERVED_PERMITS_VERSION:  # the connection has warned
             return None
-        if parts is not None and await role.value(placed(DIVIDERS_SQL, schema), name, group) >= parts:
+        if (
+            parts is not None
+            and await limits_connection.value(with_schema(COUNT_DIVIDING_SOURCES_SQL, schema), name, group) >= parts
+        ):
             return None
         term = term_of(getattr(source, "lease", None) or self._access.settings.lease)
-        return PostgresPermits(SharedConnection("reserving permits", self._access.renewing), schema, name, group, term)
+        return PostgresPermits(
+            SharedConnection("reserving permits", self._access.renewal_pool), schema, name, group, term
+        )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.migrations import MigrationSeries
 
-RATES: Final = Part.read("rates")
+RATES: Final = MigrationSeries.read("rates")  # the table with the handlers that each process has started, or may start
 
 RESERVE_SQL: Final = "select granted, pause from {schema}.reserve_rates($1, $2, $3::text::jsonb)"

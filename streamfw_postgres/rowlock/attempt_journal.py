@@ -1,4 +1,4 @@
-"""Counts deliveries of locked rows whose process has died.
+"""Counts deliveries of locked rows whose process has died, in the row lock form.
 
 Theory of operation
     A row lock writes nothing into its row, and no other session can write while it lasts. So if a process dies, its
@@ -8,30 +8,30 @@ Theory of operation
 
     An entry is *abandoned* if its claim's transaction has ended and the entry still exists, which means that it was
     rolled back. The status of the transaction changes exactly when its row locks end. (An advisory lock would be
-    released slightly later.) Folding an abandoned entry counts a delivery for each of its rows.
+    released slightly later.) To *fold* an abandoned entry is to count a delivery for each of its rows.
 
     The rows of a dead claim are free at once, so another claim may take them before the entry is folded. Writing a new
-    entry therefore looks for abandoned ones with the same rows. If there are any, the claim gives all its rows back,
+    entry therefore looks for abandoned ones with the same rows. If there are any, the claim releases all its rows,
     folds, and claims again. So a handler always sees the right attempt.
 
-    Deleted entries stay in the index while any session keeps an old snapshot, so that look must not read the whole
+    Deleted entries stay in the index while any session keeps an old snapshot, so that search must not read the whole
     journal. An entry's token therefore begins with the highest id of its rows. There are three ranges of tokens:
 
     ===================  ==========================  =========================================
     tokens               entries                     a claim reads
     ===================  ==========================  =========================================
-    from `_ONE_ROW`      with one row                those from its lowest to its highest id
-    from `_MANY_ROWS`    with several rows           those from its lowest id on
+    from `_ONE_ROW_TOKENS`      with one row                those from its lowest to its highest id
+    from `_MANY_ROW_TOKENS`    with several rows           those from its lowest id on
     positive, at random  of releases up to 0.9       all
     ===================  ==========================  =========================================
 
-    Those releases read every entry, whatever its token, and so does each tick. Entries with one row have their own
-    range, because priorities and fair queues take rows out of the order of their ids.
+    Those releases read every entry, whatever its token, and so does each periodic scan of the queue. Entries with one
+    row have their own range, because priorities and fair queues take rows out of the order of their ids.
 
     A process keeps the tokens of these claims until it folds:
 
     - *cut*: claims of this process whose connection was lost. They count as a delivery, but not as a crash.
-    - *unbegun*: rows of such claims whose handler had not begun. They do not count.
+    - *unstarted*: rows of such claims whose handler had not started. They do not count.
     - *void*: claims that no handler has seen, although their entry may exist. They do not count.
 
     If another process folds an entry first, it counts as a crash, which is the safe assumption.
@@ -50,87 +50,95 @@ from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 from .statements import LockStatements
 
 log = logging.getLogger("streamfw.postgres")
-# How often in a row claims give their rows back for abandoned entries.
-_REFUSALS = 50
-_ONE_ROW = -(2**63)
-_MANY_ROWS = -(2**62)
+# How often in a row claims release their rows because of abandoned entries.
+_MAX_REFUSALS = 50
+_ONE_ROW_TOKENS = -(2**63)
+_MANY_ROW_TOKENS = -(2**62)
 # A token ends with the last digits of its transaction, which tell two claims of the same row apart.
 _TOKENS_PER_ID = 2**20
-_HIGHEST_ID = 2**42 - 1  # higher ids share its place, which is slower but still correct
+_HIGHEST_ID = 2**42 - 1  # higher ids share its tokens, which is slower but still correct
 
 
 def entry_token(ids: Sequence[int], transaction: int) -> int:
     """Return the token of the entry for the rows that a transaction has locked."""
-    start = _ONE_ROW if len(ids) == 1 else _MANY_ROWS
-    return _first_token(start, max(ids)) + transaction % _TOKENS_PER_ID
+    range_start = _ONE_ROW_TOKENS if len(ids) == 1 else _MANY_ROW_TOKENS
+    return _first_token(range_start, max(ids)) + transaction % _TOKENS_PER_ID
 
 
-def _first_token(start: int, row_id: int) -> int:
-    return start + min(row_id, _HIGHEST_ID) * _TOKENS_PER_ID
+def _first_token(range_start: int, row_id: int) -> int:
+    return range_start + min(row_id, _HIGHEST_ID) * _TOKENS_PER_ID
 
 
 def _search_bounds(ids: Sequence[int]) -> tuple[int, int, int]:
     """Return where entries with any of these rows can be: the first and the last token of entries with one row, and the
     first token of all others."""
-    last_with_one_row = _first_token(_ONE_ROW, max(ids)) + _TOKENS_PER_ID - 1
-    return _first_token(_ONE_ROW, min(ids)), last_with_one_row, _first_token(_MANY_ROWS, min(ids))
+    last_with_one_row = _first_token(_ONE_ROW_TOKENS, max(ids)) + _TOKENS_PER_ID - 1
+    return _first_token(_ONE_ROW_TOKENS, min(ids)), last_with_one_row, _first_token(_MANY_ROW_TOKENS, min(ids))
 
 
 class AttemptJournal:
     """The journal of one source's claims. Uses a connection without locked rows."""
 
-    def __init__(self, role: DedicatedConnection, statements: LockStatements, consumer: int) -> None:
-        self._role = role
+    def __init__(self, connection: DedicatedConnection, statements: LockStatements, consumer: int) -> None:
+        self._connection = connection
         self._sql = statements
         self.consumer = consumer
-        self.cut: set[int] = set()
-        self.unbegun: set[int] = set()
-        self.void: set[int] = set()
-        self._refused = 0
+        self.cut_tokens: set[int] = set()
+        self.unstarted_ids: set[int] = set()
+        self.void_tokens: set[int] = set()
+        self._refusal_count = 0  # in a row
 
     async def admit(self, token: int, transaction: int, ids: Sequence[int], source: object) -> bool:
-        """Write an entry for a claim. Return False if some of its rows are in an abandoned entry. Then the caller gives
-        all of them back, and calls `fold_after_refusal`."""
-        overlap = await self.note(token, transaction, ids)
+        """Write an entry for a claim.
+
+        Return False if some of its rows are in an abandoned entry. Then the caller releases all of them, and calls
+        `fold_after_refusal`.
+        """
+        overlap = await self.write_entry(token, transaction, ids)
         if not overlap:
-            self._refused = 0
+            self._refusal_count = 0
             return True
-        self._refused += 1
-        if self._refused <= _REFUSALS:
+        self._refusal_count += 1
+        if self._refusal_count <= _MAX_REFUSALS:
             return False
         # The process that folds it hangs; a count that is too low by one is better than waiting.
         log.warning("%r: %d messages are handed out before their last delivery is counted", source, len(overlap))
         return True
 
     async def fold_after_refusal(self) -> None:
-        """Like `fold`. It waits a moment if the last one has not helped."""
-        if self._refused > 1:
+        """Like `fold`. It waits a moment if the previous fold has not helped."""
+        if self._refusal_count > 1:
             await asyncio.sleep(0.02)
         await self.fold()
 
-    async def note(self, token: int, transaction: int, ids: Sequence[int]) -> Collection[int]:
-        """Write an entry for a claim. Return those of its rows that are in abandoned entries. Raises `BrokerError`.
-        Then the claim is void."""
+    async def write_entry(self, token: int, transaction: int, ids: Sequence[int]) -> Collection[int]:
+        """Write an entry for a claim.
+
+        Return those of its rows that are in abandoned entries. If this raises, as with `BrokerError`, the claim is
+        void.
+        """
         bounds = _search_bounds(ids)
         try:
-            abandoned = await self._role.value(self._sql.note, self.consumer, token, str(transaction), ids, *bounds)
+            abandoned = await self._connection.value(
+                self._sql.write_entry, self.consumer, token, str(transaction), ids, *bounds
+            )
         except BaseException as error:
-            self.void.add(token)
+            self.void_tokens.add(token)
             if isinstance(error, Cut):  # while the rows are locked, or another process would count the entry
                 with suppress(BrokerError):
-                    await self._role.count(self._sql.withdraw, self.consumer, token)
+                    await self._connection.count(self._sql.delete_entry, self.consumer, token)
             raise
         return set(ids).intersection(abandoned) if abandoned else ()
 
     async def fold(self) -> None:
         """Count a delivery for each row in abandoned entries. Raises `BrokerError`."""
-        cut = list(self.cut)
-        void = list(self.void)
-        unbegun = list(self.unbegun)
-        count, stay = await self._role.row(self._sql.fold, self.consumer, cut, void, unbegun)
+        cut = list(self.cut_tokens)
+        void = list(self.void_tokens)
+        unstarted = list(self.unstarted_ids)
+        count, remaining = await self._connection.row(self._sql.fold, self.consumer, cut, void, unstarted)
         if count:
             log.warning("%d messages were in the claims of connections that were lost: a delivery is counted", count)
-        self.cut.difference_update(set(cut).difference(stay))
-        self.void.difference_update(void)
-        if not stay:
-            self.unbegun.difference_update(unbegun)
+        self.cut_tokens.difference_update(set(cut).difference(remaining))
+        self.void_tokens.difference_update(void)
+        if not remaining:
+            self.unstarted_ids.difference_update(unstarted)

@@ -1,4 +1,4 @@
-"""Writes the outcomes of a claim at its end, before the commit."""
+"""Writes the outcomes of a claim in the row lock form, at the end of the transaction that has locked its rows."""
 
 from __future__ import annotations
 
@@ -9,28 +9,31 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.consume.statements import Statements
 
 from .attempt_journal import AttemptJournal
-from .locked_claims import Anyone, LockedClaim, NotAcked
+from .locked_claims import AnyConnection, LockedClaim, NotAcked
 from .statements import LockStatements
 
 
 class ClaimCommit:
-    """Writes the outcomes for one source."""
+    """Writes the outcomes for one source's claims.
+
+    `statements`: the SQL that it may send. `refusal`: the error with which the server has refused to end a claim.
+    """
 
     def __init__(
         self,
         statements: Statements,
-        locks: LockStatements,
+        lock_statements: LockStatements,
         journal: AttemptJournal | None,
         dead_letter: str | None,
         lease: float,
     ) -> None:
         self._sql = statements
-        self._locks = locks
+        self._lock_sql = lock_statements
         self.journal = journal
         self._dead_letter = dead_letter
         self.lease = lease
-        done = locks.done if journal is None else locks.done_noted
-        self.statements = (done, locks.lease, locks.not_acked, statements.ensure_queue)
+        delete_sql = lock_statements.delete if journal is None else lock_statements.delete_with_entry
+        self.statements = (delete_sql, lock_statements.lease, lock_statements.write_not_acked, statements.ensure_queue)
         self.refusal: BrokerError | None = None
 
     def check_writable(self) -> None:
@@ -38,41 +41,45 @@ class ClaimCommit:
         if self.refusal is not None:
             raise self.refusal
 
-    async def write(self, connection: Anyone, claim: LockedClaim, leased: list[int]) -> int:
+    async def write(self, connection: AnyConnection, claim: LockedClaim, leased_ids: list[int]) -> int:
         """Write all outcomes, and a lease for unfinished rows. Return the number of statements."""
-        sent = await self._settle_others(connection, claim.not_acked) if claim.not_acked else 0
-        if leased:
-            await connection.execute(self._locks.lease, leased, claim.token, self.lease)
-            sent += 1
-        return sent + await self.done(connection, claim, claim.finished)
+        statement_count = await self._write_not_acked(connection, claim.not_acked) if claim.not_acked else 0
+        if leased_ids:
+            await connection.execute(self._lock_sql.lease, leased_ids, claim.token, self.lease)
+            statement_count += 1
+        return statement_count + await self.delete_finished(connection, claim, claim.acked_ids)
 
-    async def done(self, connection: Anyone, claim: LockedClaim, ids: list[int]) -> int:
-        """Remove these rows of a claim, and its journal entry."""
+    async def delete_finished(self, connection: AnyConnection, claim: LockedClaim, ids: list[int]) -> int:
+        """Delete these rows of a claim, and its journal entry. Return the number of statements."""
         if self.journal is None and not ids:
             return 0
-        sql, values = self.removal(claim, ids)
+        sql, values = self.delete_statement(claim, ids)
         await connection.execute(sql, *values)
         return 1
 
-    def removal(self, claim: LockedClaim, ids: list[int]) -> tuple[str, tuple[object, ...]]:
-        """Return the statement of `done`, with its values."""
+    def delete_statement(self, claim: LockedClaim, ids: list[int]) -> tuple[str, tuple[object, ...]]:
+        """Return the statement of `delete_finished`, with its values."""
         if self.journal is None:
-            return self._locks.done, (ids,)
-        return self._locks.done_noted, (ids, self.journal.consumer, claim.entry)
+            return self._lock_sql.delete, (ids,)
+        return self._lock_sql.delete_with_entry, (ids, self.journal.consumer, claim.journal_token)
 
-    async def _settle_others(self, connection: Anyone, not_acked: list[NotAcked]) -> int:
+    async def _write_not_acked(self, connection: AnyConnection, not_acked: list[NotAcked]) -> int:
+        """Write the outcomes other than acknowledgements. Return the number of statements.
+
+        If the queue for dead letters is unknown, register it and write those rows once more.
+        """
         now = asyncio.get_running_loop().time()
-        for again in (False, True):
+        for is_retry in (False, True):
             columns = (
                 [row.id for row in not_acked],
                 [0] * len(not_acked),
                 [row.kind for row in not_acked],
-                [row.pause_left(now) for row in not_acked],
+                [row.remaining_delay(now) for row in not_acked],
                 [row.headers for row in not_acked],
             )
-            done = set(await connection.fetchval(self._locks.not_acked, *columns, self._dead_letter))
-            not_acked = [row for row in not_acked if row.id not in done and row.kind == DEAD]
-            if not not_acked or again:
+            written_ids = set(await connection.fetchval(self._lock_sql.write_not_acked, *columns, self._dead_letter))
+            not_acked = [row for row in not_acked if row.id not in written_ids and row.kind == DEAD]
+            if not not_acked or is_retry:
                 break  # rows whose dead letter queue is still unknown stay unchanged, and are delivered again
             await connection.execute(self._sql.ensure_queue, self._dead_letter)
-        return 1 + 2 * again
+        return 1 + 2 * is_retry

@@ -1,4 +1,8 @@
-"""The claims that hold row locks: records their outcomes, and commits or loses them; see `source`."""
+"""Tracks the open claims of a source in the row lock form: records their outcomes, and commits or loses them.
+
+A claim is a transaction that has locked some rows. It is *lost* if its connection ends before the commit. The module
+`source` explains the whole form.
+"""
 
 from __future__ import annotations
 
@@ -9,104 +13,114 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from streamfw.broker import Settlement
-from streamfw.brokerkit.leases.outcomes import Outcomes, lease_lost
+from streamfw.brokerkit.leases.outcomes import OutcomeWriter, lease_lost
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import TableSource
-from streamfw.brokerkit.leases.table import BACK, DEFER, DONE, RETRY, ending
+from streamfw.brokerkit.leases.table import BACK, DEFER, DONE, RETRY, update_for_outcome
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, SettleError
 from streamfw.outcome import ACK, RELEASE
 from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.settling import MessageTable
-from streamfw_postgres.queue import LONGEST_CLAIM, history_of
+from streamfw_postgres.queue import MAX_ROWLOCK_CLAIM_SECONDS, history_of
 from streamfw_postgres.sessions.shared import BorrowedConnection, SessionPool
 
 from .commit import ClaimCommit
-from .locked_claims import Anyone, ClaimConnections, HandlerClaimConnection, LockedClaim, NotAcked, OwnClaimConnection
+from .locked_claims import (
+    AnyConnection,
+    ClaimConnections,
+    HandlerClaimConnection,
+    LockedClaim,
+    NotAcked,
+    OwnClaimConnection,
+)
 
 log = logging.getLogger("streamfw.postgres")
 
 
-class HeldClaims:
-    """The open `claims` of one source, and its `connections` for them. `locks_lost` is called after a lost claim."""
+class OpenClaims:
+    """The open `claims` of one source, and its `connections` for them. `on_locks_lost` is called after a lost claim."""
 
     def __init__(
         self,
         source: TableSource[PostgresDelivery],
-        commit: ClaimCommit,
+        committer: ClaimCommit,
         claimer: Claimer,
         messages: MessageTable,
-        outcomes: Outcomes[PostgresDelivery],
-        locks_lost: Callable[[], None],
+        outcomes: OutcomeWriter[PostgresDelivery],
+        on_locks_lost: Callable[[], None],
     ) -> None:
         self._source = source
         self._claimer = claimer
         self._messages = messages
         self._outcomes = outcomes
-        self._locks_lost = locks_lost
-        self._ends = supervisor_of(source).child()
-        self.commit = commit
-        self.journal = commit.journal
+        self._on_locks_lost = on_locks_lost
+        self._commit_tasks = supervisor_of(source).child()
+        self.committer = committer
+        self.journal = committer.journal
         self.claims: set[LockedClaim] = set()
         self.connections = ClaimConnections()
 
-    def add_connections(self, pool: SessionPool, count: int, longest_idle: float) -> None:
+    def add_connections(self, pool: SessionPool, count: int, idle_timeout: float) -> None:
         """Add connections that borrow their sessions from `pool`."""
         # A claim ends within a second, unless the process is suspended or its event loop is blocked. Its kernel still
         # answers keepalives then, so the server has to end the session to release the rows.
-        session = {"idle_in_transaction_session_timeout": f"{longest_idle:.0f}s"}
+        session_settings = {"idle_in_transaction_session_timeout": f"{idle_timeout:.0f}s"}
         for _ in range(count):
-            borrowed = BorrowedConnection(f"holding rows of {self._source.name!r}", pool, session)
-            self.connections.add(OwnClaimConnection(borrowed, self.lose, self.commit.statements, longest_idle))
+            borrowed = BorrowedConnection(f"holding rows of {self._source.name!r}", pool, session_settings)
+            self.connections.add(OwnClaimConnection(borrowed, self.lose, self.committer.statements, idle_timeout))
 
     def add(self, claim: LockedClaim, batch: list[PostgresDelivery]) -> None:
-        """Hold a claim until its rows are settled. Only a handler's own may last longer than `LONGEST_CLAIM`."""
-        claim.count = len(batch)
-        claim.names = {d.id: (d.message_id, d.timestamp) for d in batch}
-        self.connections.busy = True
-        self._source.out.add(batch)
+        """Keep a claim open until its rows are settled.
+
+        Only a handler's own transaction may last longer than `MAX_ROWLOCK_CLAIM_SECONDS`.
+        """
+        claim.unfinished_count = len(batch)
+        claim.versions = {delivery.id: (delivery.message_id, delivery.timestamp) for delivery in batch}
+        self.connections.is_busy = True
+        self._source.in_flight.add(batch)
         self.claims.add(claim)
         if isinstance(claim.holder, OwnClaimConnection):
-            claim.timer = asyncio.get_running_loop().call_later(LONGEST_CLAIM, self._conclude_if_open, claim)
+            claim.timer = asyncio.get_running_loop().call_later(MAX_ROWLOCK_CLAIM_SECONDS, self._commit_if_open, claim)
 
-    def void(self, claim: LockedClaim) -> None:
-        """Note that no handler has seen this claim, so its journal entry does not count."""
+    def mark_void(self, claim: LockedClaim) -> None:
+        """Record that no handler has seen this claim, so its journal entry does not count."""
         if self.journal is not None:
-            self.journal.void.add(claim.entry)
+            self.journal.void_tokens.add(claim.journal_token)
 
     def record(self, settlements: Sequence[Settlement]) -> list[Settlement]:
         """Record the outcomes. Return the settlements whose claim is over."""
-        pop = self._source.out.rows.pop
+        pop_in_flight = self._source.in_flight.rows.pop
         late: list[Settlement] = []
-        with_released: set[LockedClaim] = set()
+        claims_with_releases: set[LockedClaim] = set()
         for settlement in settlements:
             delivery = cast(PostgresDelivery, settlement.delivery)
             claim = delivery.claim
-            if type(claim) is not LockedClaim or not claim.open:
+            if type(claim) is not LockedClaim or not claim.is_open:
                 late.append(settlement)
-            elif pop(delivery.id, None) is not None:  # otherwise it was recorded before
+            elif pop_in_flight(delivery.id, None) is not None:  # otherwise it was recorded before
                 if settlement.outcome is ACK:
-                    claim.finished.append(delivery.id)
+                    claim.acked_ids.append(delivery.id)
                 else:
                     self._record_not_acked(claim, delivery, settlement)
                     if settlement.outcome is RELEASE:
-                        with_released.add(claim)
-                claim.count -= 1
-                if not claim.count:
-                    self._conclude_soon(claim)
-        for claim in with_released:  # others can have these rows only after the commit
-            self._conclude_if_open(claim)
+                        claims_with_releases.add(claim)
+                claim.unfinished_count -= 1
+                if not claim.unfinished_count:
+                    self._commit_soon(claim)
+        for claim in claims_with_releases:  # other processes can claim these rows only after the commit
+            self._commit_if_open(claim)
         return late
 
     def _record_not_acked(self, claim: LockedClaim, delivery: PostgresDelivery, settlement: Settlement) -> None:
-        end = ending(delivery, settlement.outcome, self._source.subscription.dead_letter is not None)
-        headers = self._messages.headers(end)
-        if end.kind == DONE and history_of(self._source.subscription) is None:
-            claim.finished.append(delivery.id)
+        update = update_for_outcome(delivery, settlement.outcome, self._source.subscription.dead_letter is not None)
+        headers = self._messages.headers_column(update)
+        if update.action == DONE and history_of(self._source.subscription) is None:
+            claim.acked_ids.append(delivery.id)
             return
         now = asyncio.get_running_loop().time()
-        claim.not_acked.append(NotAcked(delivery.id, delivery.priority, end.kind, end.after, now, headers))
+        claim.not_acked.append(NotAcked(delivery.id, delivery.priority, update.action, update.delay, now, headers))
 
     async def settle_late(self, late: list[Settlement]) -> Sequence[SettleError]:
         """Settle rows whose claim is over: they have a lease, or are lost."""
@@ -117,8 +131,8 @@ class HeldClaims:
             delivery = cast(PostgresDelivery, settlement.delivery)
             claim = delivery.claim
             if type(claim) is LockedClaim:
-                if not claim.over.is_set():
-                    await claim.over.wait()  # wait for a commit, not for a delivery
+                if not claim.ended.is_set():
+                    await claim.ended.wait()  # wait for a commit, not for a delivery
                 if claim.lost:
                     if settlement.outcome is ACK:
                         handled.append(delivery)
@@ -128,135 +142,136 @@ class HeldClaims:
             leased.append(settlement)
         if leased:
             errors += await self._outcomes.settle(leased)
-        return [*errors, *await self._outcomes.end_late(handled)]
+        return [*errors, *await self._outcomes.settle_late_successes(handled)]
 
-    def _conclude_if_open(self, claim: LockedClaim) -> None:
-        if claim.open:
-            self._conclude_soon(claim)
+    def _commit_if_open(self, claim: LockedClaim) -> None:
+        if claim.is_open:
+            self._commit_soon(claim)
 
-    def _conclude_soon(self, claim: LockedClaim, give_back: bool = False) -> None:
+    def _commit_soon(self, claim: LockedClaim, release: bool = False) -> None:
         """End a claim in a new task, because `settle` does not wait for commits."""
         claim.close()
-        self._ends.spawn("ending a claim", self.conclude(claim, give_back))
+        self._commit_tasks.spawn("ending a claim", self.commit_claim(claim, release))
 
-    async def conclude(self, claim: LockedClaim, give_back: bool = False) -> None:
-        """Write the outcomes and commit. Unfinished rows get a lease, or are released."""
+    async def commit_claim(self, claim: LockedClaim, release: bool = False) -> None:
+        """Write the outcomes and commit. Unfinished rows get a lease, unless `release` is set."""
         claim.close()
         if claim.lost:
             return
-        unfinished = self._open_rows_of(claim) if claim.count else []
-        leased = [] if give_back else [d.id for d in unfinished]
-        lease = Claim(claim.token, asyncio.get_running_loop().time() + self.commit.lease) if leased else None
-        begins_next = self.connections.busy and not unfinished and not self.connections.is_stopped
+        unfinished = self._unfinished_rows(claim) if claim.unfinished_count else []
+        leased_ids = [] if release else [delivery.id for delivery in unfinished]
+        lease = Claim(claim.token, asyncio.get_running_loop().time() + self.committer.lease) if leased_ids else None
+        begins_next = self.connections.is_busy and not unfinished and not self.connections.is_stopped
 
-        async def write(connection: Anyone) -> int:
-            return await self.commit.write(connection, claim, leased)
+        async def write(connection: AnyConnection) -> int:
+            return await self.committer.write(connection, claim, leased_ids)
 
         try:
             await claim.holder.end(claim, write, chain=begins_next)
         except BrokerError as error:
-            self._commit_failed(claim, lease, error)
+            self._on_commit_failed(claim, lease, error)
         except BaseException:
             self.lose(claim)
             raise
         else:
             self._after_commit(claim, lease, unfinished)
         finally:
-            self.over(claim)
-        self._claimer.returned()
-        if unfinished or not self.connections.busy:
-            await self.connections.rest()
+            self.mark_ended(claim)
+        self._claimer.on_released()
+        if unfinished or not self.connections.is_busy:
+            await self.connections.end_idle_transactions()
 
-    def _open_rows_of(self, claim: LockedClaim) -> list[PostgresDelivery]:
-        return [d for d in self._source.out.rows.values() if d.claim is claim]
+    def _unfinished_rows(self, claim: LockedClaim) -> list[PostgresDelivery]:
+        return [delivery for delivery in self._source.in_flight.rows.values() if delivery.claim is claim]
 
-    def _commit_failed(self, claim: LockedClaim, lease: Claim | None, error: BrokerError) -> None:
-        """Lose a claim. If only the answer was lost, its unfinished rows have `lease`, and have to be given back."""
+    def _on_commit_failed(self, claim: LockedClaim, lease: Claim | None, error: BrokerError) -> None:
+        """Lose a claim. If only the reply was lost, its unfinished rows have `lease`, and have to be released."""
         log.warning("%r: a claim could not be ended: %s", self._source, error)
         if not error.transient:
-            self.commit.refusal = error
-        if lease is not None and self._messages.failure(error) == "cut":
-            self._claimer.unanswered.note(lease)
+            self.committer.refusal = error
+        if lease is not None and self._messages.classify_error(error) == "cut":
+            self._claimer.in_doubt.record(lease)
         self.lose(claim)
 
     def _after_commit(self, claim: LockedClaim, lease: Claim | None, unfinished: list[PostgresDelivery]) -> None:
-        """Note where the rows of a claim are now. Without a `lease`, the unfinished ones were released."""
+        """Record where the rows of a claim are now. Without a `lease`, the unfinished ones were released."""
         if lease is not None:
             for delivery in unfinished:
                 delivery.claim = lease
         elif unfinished:
-            self._source.out.remove([d.id for d in unfinished])
+            self._source.in_flight.remove([delivery.id for delivery in unfinished])
         for row in claim.not_acked:
             if row.kind in (RETRY, BACK, DEFER):
-                # The row may be stored as due later, even if the pause is over by now. Then it needs a tick.
-                pause = max(0.001, row.pause_left(asyncio.get_running_loop().time())) if row.after else 0.0
-                self._outcomes.returned(row.priority, row.id, row.kind, pause)
-        self.ended(claim)
+                # The row may be stored as due later, even if the delay is over by now. Then it needs a scan of the
+                # queue.
+                delay = max(0.001, row.remaining_delay(asyncio.get_running_loop().time())) if row.after else 0.0
+                self._outcomes.record_returned(row.priority, row.id, row.kind, delay)
+        self.on_committed(claim)
 
-    def ended(self, claim: LockedClaim) -> None:
+    def on_committed(self, claim: LockedClaim) -> None:
         """Called when a claim was committed."""
 
-    def over(self, claim: LockedClaim) -> None:
-        """Note that a claim's transaction has ended, so its connection is free. May be called more than once."""
-        if not claim.over.is_set():
+    def mark_ended(self, claim: LockedClaim) -> None:
+        """Record that a claim's transaction has ended, so its connection is free. May be called more than once."""
+        if not claim.ended.is_set():
             claim.close()
-            claim.over.set()
+            claim.ended.set()
             self.claims.discard(claim)
-            self.connections.give_back(claim.holder)
+            self.connections.release(claim.holder)
 
     def lose(self, claim: LockedClaim) -> None:
-        """Note that the connection of a claim was lost. Its rows are free, and its outcomes have no effect."""
-        if claim.lost or claim.over.is_set():
+        """Record that the connection of a claim was lost. Its rows are free, and its outcomes have no effect."""
+        if claim.lost or claim.ended.is_set():
             return
         claim.lost = True
         claim.close()
         if claim not in self.claims:  # no handler has seen it
             return
-        rest = self._open_rows_of(claim)
-        if self._outcomes.ends_late:
-            self._outcomes.late.add({row_id: claim.names[row_id] for row_id in claim.finished})
+        unfinished = self._unfinished_rows(claim)
+        if self._outcomes.accepts_late_success:
+            self._outcomes.late_successes.add({row_id: claim.versions[row_id] for row_id in claim.acked_ids})
         if claim.not_acked:
             text = "%r: the retries and dead letters of %d messages were lost with their connection"
             log.warning(text, self._source, len(claim.not_acked))
         if self.journal is not None:
-            self.journal.cut.add(claim.entry)
-        self.over(claim)
-        self._source.lost(self._source.out.lose(rest))
-        self._locks_lost()
+            self.journal.cut_tokens.add(claim.journal_token)
+        self.mark_ended(claim)
+        self._source.drop_lost(self._source.in_flight.lose(unfinished))
+        self._on_locks_lost()
 
-    def lose_lapsed(self) -> None:
+    def lose_expired(self) -> None:
         """Lose the claims whose sessions the server may have ended."""
         now = time.monotonic()
         for claim in [claim for claim in self.claims if claim.until < now]:
             if isinstance(claim.holder, OwnClaimConnection):
-                claim.holder.role.terminate()
+                claim.holder.borrowed.terminate()
             self.lose(claim)
 
-    async def end_all(self, give_back: bool = False) -> None:
+    async def end_all(self, release: bool = False) -> None:
         """End all claims except those of running transactional handlers, and wait for it."""
         for claim in list(self.claims):
-            if claim.open and not (isinstance(claim.holder, HandlerClaimConnection) and claim.holder.entered):
-                self._conclude_soon(claim, give_back)
-        await self._ends.wait()
+            if claim.is_open and not (isinstance(claim.holder, HandlerClaimConnection) and claim.holder.has_handler):
+                self._commit_soon(claim, release)
+        await self._commit_tasks.wait()
 
-    async def lease(self, deliveries: Sequence[PostgresDelivery]) -> None:
+    async def convert_to_leases(self, deliveries: Sequence[PostgresDelivery]) -> None:
         """End the claims of these rows, so that they have a lease or are lost."""
-        for claim in {id(d.claim): d.claim for d in deliveries}.values():
+        for claim in {id(delivery.claim): delivery.claim for delivery in deliveries}.values():
             if type(claim) is LockedClaim:
-                self._conclude_if_open(claim)
-                await claim.over.wait()
+                self._commit_if_open(claim)
+                await claim.ended.wait()
 
-    def committed(self, claim: LockedClaim, delivery: PostgresDelivery) -> None:
-        """Note that a handler's transaction has removed its row."""
+    def record_handler_commit(self, claim: LockedClaim, delivery: PostgresDelivery) -> None:
+        """Record that a handler's transaction has removed its row."""
         claim.close()
-        claim.finished.append(delivery.id)
-        self.ended(claim)
-        self.over(claim)
-        self._source.settled([delivery.id])
+        claim.acked_ids.append(delivery.id)
+        self.on_committed(claim)
+        self.mark_ended(claim)
+        self._source.record_committed([delivery.id])
 
     async def disconnect(self) -> None:
         """Lose the remaining claims, and close their connections."""
-        for claim in list(self.claims):  # a handler that did not finish, or a server that does not answer
+        for claim in list(self.claims):  # a handler that did not finish, or a server that does not reply
             self.lose(claim)
             await claim.holder.drop()
-        await asyncio.gather(*(holder.role.close() for holder in self.connections.all))
+        await asyncio.gather(*(holder.borrowed.close() for holder in self.connections.all))

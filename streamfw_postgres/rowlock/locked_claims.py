@@ -23,15 +23,15 @@ from asyncpg.transaction import Transaction
 from streamfw.brokerkit.leases.rows import Claim, Version, new_token
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.errors import BrokerError
-from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
 from streamfw_postgres.sessions.dedicated import Cut
-from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import Pooled, begin
+from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended
+from streamfw_postgres.sessions.settings import Pooled, begin_transaction
 from streamfw_postgres.sessions.shared import BorrowedConnection
 
-Anyone: TypeAlias = "asyncpg.Connection | Pooled"
+AnyConnection: TypeAlias = "asyncpg.Connection | Pooled"
 # Writes the end of a claim, and returns the number of statements.
-Work = Callable[[Anyone], Awaitable[int]]
+WriteOutcomes = Callable[[AnyConnection], Awaitable[int]]
 
 
 class NotAcked(NamedTuple):
@@ -44,60 +44,79 @@ class NotAcked(NamedTuple):
     recorded_at: float
     headers: bytes | None
 
-    def pause_left(self, now: float) -> float:
-        """Return the rest of the pause in seconds. It began when the outcome was recorded."""
+    def remaining_delay(self, now: float) -> float:
+        """Return the remaining seconds of the delay, which began when the outcome was recorded."""
         return max(0.0, self.recorded_at + self.after - now)
 
 
-async def nothing(_: Anyone) -> int:
-    """Write nothing."""
+async def write_nothing(_: AnyConnection) -> int:
+    """The `WriteOutcomes` for a claim that has no outcomes."""
     return 0
 
 
 class LockedClaim(Claim):
-    """A claim whose rows are locked by its transaction.
+    """A claim whose rows are locked by its transaction. It has no deliveries, because those refer to their claim.
 
+    - `holder`: the connection with that transaction.
     - `until`: when the server may end the session.
-    - `count`: number of unfinished rows. `finished`: ids of acknowledged rows. `not_acked`: other outcomes. `names`:
-      versions by id. There are no deliveries here, because those refer to their claim.
-    - `entry`: the token of its entry in the journal of attempts, if it has one.
-    - `open`: outcomes can still be recorded.
-    - `over`: set when the transaction has ended. `lost`: it was rolled back by the server, so nothing took effect.
+    - `unfinished_count`: the number of unfinished rows.
+    - `acked_ids`: the ids of acknowledged rows.
+    - `not_acked`: the other outcomes.
+    - `versions`: the message id and timestamp of each row, by id.
+    - `journal_token`: the token of its entry in the journal of attempts, if it has one.
+    - `is_open`: outcomes can still be recorded.
+    - `ended`: set when the transaction has ended.
+    - `lost`: it was rolled back by the server, so nothing took effect.
+    - `timer`: ends the claim when it has lasted too long.
     """
 
-    __slots__ = ("count", "entry", "finished", "holder", "lost", "names", "not_acked", "open", "over", "timer")
+    __slots__ = (
+        "acked_ids",
+        "ended",
+        "holder",
+        "is_open",
+        "journal_token",
+        "lost",
+        "not_acked",
+        "timer",
+        "unfinished_count",
+        "versions",
+    )
     leased = False
 
     def __init__(self, holder: ClaimConnection, until: float) -> None:
         super().__init__(new_token(), until)
-        self.names: dict[int, Version] = {}
+        self.versions: dict[int, Version] = {}
         self.holder = holder
-        self.count = 0
-        self.entry = 0
-        self.finished: list[int] = []
+        self.unfinished_count = 0
+        self.journal_token = 0
+        self.acked_ids: list[int] = []
         self.not_acked: list[NotAcked] = []
-        self.open = True
+        self.is_open = True
         self.lost = False
-        self.over = asyncio.Event()
+        self.ended = asyncio.Event()
         self.timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
         """Record no more outcomes."""
-        self.open = False
+        self.is_open = False
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
 
 
 class ClaimConnection(ABC):
-    """A connection whose transaction holds the rows of `claim`. All methods raise `BrokerError`, and then the rows are
-    not locked any more."""
+    """A connection whose transaction holds the rows of `claim`.
 
-    longest_idle = math.inf
+    All methods raise `BrokerError`, and then the rows are not locked any more. `on_lost` is called with the claim if
+    the connection ends.
+    """
+
+    idle_timeout = math.inf
     """The seconds after which the server ends its session for us. A handler's session has no such limit."""
 
-    def __init__(self, broke: Callable[[LockedClaim], None]) -> None:
-        self._broke = broke
+    def __init__(self, on_lost: Callable[[LockedClaim], None]) -> None:
+        self._on_lost = on_lost
         self.claim: LockedClaim | None = None
         self.limits: Mapping[str, float] = {}  # the time limits of the database user that apply to it
 
@@ -106,39 +125,39 @@ class ClaimConnection(ABC):
         """Send the claim, and begin a transaction if there is none."""
 
     @abstractmethod
-    async def end(self, claim: LockedClaim | None, work: Work, chain: bool = False) -> None:
+    async def end(self, claim: LockedClaim | None, work: WriteOutcomes, chain: bool = False) -> None:
         """Write the end of `claim` and commit. `chain`: also begin the next transaction."""
 
     @abstractmethod
     async def drop(self) -> None:
         """Release all rows, whatever the state of the transaction. Never raises for a lost connection."""
 
-    def _ended(self, _connection: object) -> None:
+    def _on_termination(self, _connection: object) -> None:
         """Called when the connection has ended."""
         if self.claim is not None:
-            self._broke(self.claim)
+            self._on_lost(self.claim)
 
 
 class OwnClaimConnection(ClaimConnection):
     """A borrowed connection, which claims again and again. In between, each commit begins the next transaction.
 
-    `endings`: the statements that end a claim. They are prepared before any row is locked. Between preparing a
+    `end_statements`: the statements that end a claim. They are prepared before any row is locked. Between preparing a
     statement and executing it, the server does not count a session as idle, so a blocked process would keep its rows.
     """
 
     def __init__(
         self,
-        role: BorrowedConnection,
-        broke: Callable[[LockedClaim], None],
-        endings: Sequence[str],
-        longest_idle: float,
+        borrowed: BorrowedConnection,
+        on_lost: Callable[[LockedClaim], None],
+        end_statements: Sequence[str],
+        idle_timeout: float,
     ) -> None:
-        super().__init__(broke)
-        self.longest_idle = longest_idle
-        self._endings = endings
-        self.role = role
-        self._session: asyncpg.Connection | None = None
-        self.begun = False
+        super().__init__(on_lost)
+        self.idle_timeout = idle_timeout
+        self._end_statements = end_statements
+        self.borrowed = borrowed
+        self._session: asyncpg.Connection | None = None  # the session on which the last claim was sent
+        self.in_transaction = False
 
     async def fetch(self, sql: str, *args: Any) -> list[asyncpg.Record]:
         """See `ClaimConnection.fetch`."""
@@ -146,28 +165,28 @@ class OwnClaimConnection(ClaimConnection):
         async def claim(connection: asyncpg.Connection) -> list[asyncpg.Record]:
             if connection is not self._session:
                 self._session = connection
-                self.begun = False
-                connection.add_termination_listener(self._session_ended)
-            if not self.begun:
-                await connection.execute(f"begin; {self.role.settings}")
-                for ending in self._endings:  # unlike `prepare`, this fills the cache
-                    await connection._get_statement(ending, None)  # type: ignore[attr-defined]
-                self.begun = True
-                self.role.statements += 1
+                self.in_transaction = False
+                connection.add_termination_listener(self._on_session_ended)
+            if not self.in_transaction:
+                await connection.execute(f"begin; {self.borrowed.settings_sql}")
+                for statement in self._end_statements:  # unlike `prepare`, this fills the cache
+                    await connection._get_statement(statement, None)  # type: ignore[attr-defined]
+                self.in_transaction = True
+                self.borrowed.statements += 1
             rows: list[asyncpg.Record] = await connection.fetch(sql, *args)
             return rows
 
         return cast("list[asyncpg.Record]", await self._run(claim))
 
-    async def end(self, claim: LockedClaim | None, work: Work, chain: bool = False) -> None:
+    async def end(self, claim: LockedClaim | None, work: WriteOutcomes, chain: bool = False) -> None:
         """See `ClaimConnection.end`."""
 
         async def finish(connection: asyncpg.Connection) -> None:
             if connection is not self._session or claim is not self.claim:
                 raise _Stale
-            self.role.statements += await work(connection)
-            await connection.execute(f"commit and chain; {self.role.settings}" if chain else "commit")
-            self.begun = chain
+            self.borrowed.statements += await work(connection)
+            await connection.execute(f"commit and chain; {self.borrowed.settings_sql}" if chain else "commit")
+            self.in_transaction = chain
 
         try:
             await self._run(finish)
@@ -176,39 +195,40 @@ class OwnClaimConnection(ClaimConnection):
                 await self.drop()  # the session that was borrowed for this
             raise Cut("Postgres: the connection that held these rows was lost") from None
 
-    def rest(self) -> None:
-        """Give the session back, unless the next transaction has begun."""
-        if not self.begun:
+    def return_session_if_idle(self) -> None:
+        """Return the session to the pool, unless the next transaction has begun."""
+        if not self.in_transaction:
             if self._session is not None:
-                self._session.remove_termination_listener(self._session_ended)
+                self._session.remove_termination_listener(self._on_session_ended)
             self._session = None
-            self.role.give_back()
+            self.borrowed.return_session()
 
-    def _session_ended(self, connection: object) -> None:
+    def _on_session_ended(self, connection: object) -> None:
         if connection is self._session:  # not a connection that was already replaced
-            self.begun = False
-            self._ended(connection)
+            self.in_transaction = False
+            self._on_termination(connection)
             if self.claim is None:
-                self.rest()
+                self.return_session_if_idle()
 
     async def _run(self, work: Callable[[asyncpg.Connection], Awaitable[Any]]) -> Any:
+        """Run `work` on the session. After any error but `_Stale`, terminate the session, which releases its rows."""
         try:
-            return await self.role.run(work)
+            return await self.borrowed.run(work)
         except _Stale:
             raise
         except BaseException:
             # After any error, the transaction is useless.
-            self.begun = False
+            self.in_transaction = False
             self._session = None
-            self.role.terminate()
+            self.borrowed.terminate()
             raise
 
     async def drop(self) -> None:
         """See `ClaimConnection.drop`."""
-        self.begun = False
+        self.in_transaction = False
         self._session = None
-        self.role.terminate()
-        self.role.give_back()
+        self.borrowed.terminate()
+        self.borrowed.return_session()
 
 
 class _Stale(Exception):
@@ -216,7 +236,7 @@ class _Stale(Exception):
 
 
 class ClaimConnections:
-    """The own connections of one source, and the tasks that wait for them."""
+    """The `OwnClaimConnection`s of one source. Claims take turns on them, and wait here for a free one."""
 
     def __init__(self) -> None:
         self.all: list[OwnClaimConnection] = []
@@ -224,7 +244,7 @@ class ClaimConnections:
         self._changed = asyncio.Event()
         self.is_stopped = False
         # Whether the last claim had rows. If so, each commit begins the next transaction.
-        self.busy = False
+        self.is_busy = False
 
     def add(self, holder: OwnClaimConnection) -> None:
         """Add a free connection."""
@@ -244,17 +264,17 @@ class ClaimConnections:
     @property
     def next_has_session(self) -> bool:
         """True if the connection that `take` returns need not borrow one."""
-        return self._free[-1].role.has_session
+        return self._free[-1].borrowed.has_session
 
     def take(self) -> OwnClaimConnection:
         """Return a free connection."""
         return self._free.pop()
 
-    def give_back(self, holder: ClaimConnection) -> None:
-        """Note that a connection's claim is over."""
+    def release(self, holder: ClaimConnection) -> None:
+        """Free a connection whose claim is over, and wake the waiting tasks."""
         holder.claim = None
         if isinstance(holder, OwnClaimConnection):
-            holder.rest()
+            holder.return_session_if_idle()
             self._free.append(holder)
         self._changed.set()
 
@@ -263,17 +283,17 @@ class ClaimConnections:
         self.is_stopped = True
         self._changed.set()
 
-    async def rest(self) -> None:
+    async def end_idle_transactions(self) -> None:
         """End idle transactions. Later commits begin no new ones."""
-        self.busy = False
-        for holder in [h for h in self._free if h.begun]:
+        self.is_busy = False
+        for holder in [free for free in self._free if free.in_transaction]:
             self._free.remove(holder)
             try:
-                await holder.end(None, nothing)
+                await holder.end(None, write_nothing)
             except BrokerError:
-                pass  # without locked rows
+                pass  # it had no locked rows
             finally:
-                self.give_back(holder)
+                self.release(holder)
 
 
 class HandlerClaimConnection(ClaimConnection):
@@ -281,21 +301,21 @@ class HandlerClaimConnection(ClaimConnection):
 
     connection: Pooled
 
-    def __init__(self, pool: HandlerPool, broke: Callable[[LockedClaim], None], settings: str = "") -> None:
-        super().__init__(broke)
+    def __init__(self, pool: HandlerPool, on_lost: Callable[[LockedClaim], None], settings: str = "") -> None:
+        super().__init__(on_lost)
         self.pool = pool
         self._settings = settings
         self._transaction: Transaction | None = None
-        self.entered = False  # whether a handler runs in it
-        self._began = 0.0
+        self.has_handler = False  # a handler runs in the transaction
+        self._began_at = 0.0
 
-    def limit(self) -> BrokerError | None:
+    def time_limit_error(self) -> BrokerError | None:
         """Return the error if the connection has ended because of a time limit of the database user."""
-        return limit_reached("Postgres", self.limits, self._began) if is_ended(self.connection) else None
+        return limit_reached("Postgres", self.limits, self._began_at) if is_ended(self.connection) else None
 
     @contextmanager
     def deadline(self) -> Generator[None, None, None]:
-        """Limit our own statements: the connection is ended if it does not answer in time."""
+        """Limit our own statements: the connection is ended if it does not reply in time."""
         timer = self.pool.deadline(self.connection)
         try:
             yield
@@ -305,14 +325,14 @@ class HandlerClaimConnection(ClaimConnection):
     async def begin(self) -> None:
         """Take a connection from the pool, and begin."""
         self.connection = await self.pool.acquire()
-        self._began = time.monotonic()
+        self._began_at = time.monotonic()
         self.limits = self.connection.limits
         try:
-            self.connection.add_termination_listener(self._ended)
+            self.connection.add_termination_listener(self._on_termination)
             with self.deadline():
-                self._transaction = await begin(self.connection, self.pool.isolation, self._settings)
+                self._transaction = await begin_transaction(self.connection, self.pool.isolation, self._settings)
         except DRIVER_ERRORS as error:
-            raise translated(error, "claiming for a handler's transaction") from error
+            raise translate_error(error, "claiming for a handler's transaction") from error
 
     async def fetch(self, sql: str, *args: Any) -> list[asyncpg.Record]:
         """See `ClaimConnection.fetch`."""
@@ -324,9 +344,9 @@ class HandlerClaimConnection(ClaimConnection):
         except DRIVER_ERRORS as error:
             if refuses_writes(error):
                 self.pool.end_stale(self.connection)
-            raise translated(error, "claiming for a handler's transaction") from error
+            raise translate_error(error, "claiming for a handler's transaction") from error
 
-    async def end(self, claim: LockedClaim | None, work: Work, chain: bool = False) -> None:
+    async def end(self, claim: LockedClaim | None, work: WriteOutcomes, chain: bool = False) -> None:
         """See `ClaimConnection.end`. Returns the connection to the pool."""
         assert self._transaction is not None
         try:
@@ -335,7 +355,7 @@ class HandlerClaimConnection(ClaimConnection):
                 await self._transaction.commit()
             self._transaction = None
         except DRIVER_ERRORS as error:
-            raise translated(error, "ending a handler's transaction") from error
+            raise translate_error(error, "ending a handler's transaction") from error
         finally:
             await self.drop()
 
@@ -348,11 +368,11 @@ class HandlerClaimConnection(ClaimConnection):
         connection = self.connection
         if is_ended(connection):
             return
-        connection.remove_termination_listener(self._ended)
+        connection.remove_termination_listener(self._on_termination)
         if transaction is not None and connection.is_in_transaction():
             try:
                 with self.deadline():
                     await transaction.rollback()
             except DRIVER_ERRORS:
-                end(connection)  # rolls back
+                end_connection(connection)  # rolls back
         await self.pool.release(connection)

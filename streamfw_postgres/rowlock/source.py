@@ -8,7 +8,8 @@ Theory of operation
     time. If `pool_size` of them are lent already, rows are claimed by lease, so no queue waits for another.
 
     A claim ends after one second at the latest. Unfinished rows then get a lease in the same commit, and continue like
-    rows of the lease form. Rows that need care (suspects, large bodies) are released and claimed again by lease.
+    rows of the lease form. Special rows (suspects, which may have crashed a process, and large bodies) are released and
+    claimed again by lease.
 
     If a connection is lost, its rows are lost at that moment. Their deliveries are marked as lost, and uncommitted
     outcomes have no effect, so another process handles the messages again.
@@ -30,145 +31,151 @@ from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import SettleError
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.host import Host
+from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.sessions.pool import is_ended
-from streamfw_postgres.sessions.settings import statement_settings
+from streamfw_postgres.sessions.settings import statement_settings_sql
 from streamfw_postgres.store.scripts import Statement
 
 from .attempt_journal import AttemptJournal
 from .commit import ClaimCommit
-from .held import HeldClaims
+from .held import OpenClaims
 from .locked_claims import HandlerClaimConnection, LockedClaim
 from .locking import RowLocker
 from .statements import LockStatements
 from .transaction import LeasedTransaction, LockedTransaction
 
 # Seconds that a claim's session may be idle, at least. This is far more than its end should take.
-IDLE = 5.0
+MIN_IDLE_TIMEOUT = 5.0
 
 
 class RowLockSource(QueueSource):
-    """One subscription to a queue, in the row lock form. `locker` makes its claims, and `held` ends them."""
+    """One subscription to a queue, in the row lock form. `locker` makes its claims, and `open_claims` ends them."""
 
-    leases_first = False
-    """True after a handler has ended a claim, whose outcome was lost with it."""
+    leases_before_handling = False
+    """True once a handler has committed or rolled back its claim's transaction itself, which lost the outcome.
+
+    From then on, rows get a lease before their handler starts.
+    """
 
     def __init__(
         self,
-        connection: Host,
+        connection: SourceHost,
         subscription: Subscription,
         consumer: int,
         lease: float,
         statements: LockStatements,
-        connections: int,
+        connection_count: int,
     ) -> None:
         super().__init__(connection, subscription, consumer, term_of(lease))
         if self._history is not None:
             statements = LockStatements(connection.settings.schema, self._history)
         journal = None
         if subscription.attempts is not None:
-            journal = AttemptJournal(self._settles, statements, consumer)
-            self._claimer.fold = journal.fold
-        commit = ClaimCommit(self._sql, statements, journal, subscription.dead_letter, self._lease)
-        self.held = HeldClaims(self, commit, self._claimer, self._messages, self._outcomes, self._locks_lost)
-        self.locker = RowLocker(connection, subscription, statements, self.held, self._claimer, self._range_starts)
+            journal = AttemptJournal(self._settle_connection, statements, consumer)
+            self._claimer.fold_journal = journal.fold
+        committer = ClaimCommit(self._sql, statements, journal, subscription.dead_letter, self._lease)
+        self.open_claims = OpenClaims(self, committer, self._claimer, self._messages, self._outcomes, self._locks_lost)
+        self.locker = RowLocker(connection, subscription, statements, self.open_claims, self._claimer, self._cursors)
         if not self.locker.is_for_handlers:
-            self.held.add_connections(connection.sessions, connections, max(lease, IDLE))
+            self.open_claims.add_connections(connection.sessions, connection_count, max(lease, MIN_IDLE_TIMEOUT))
 
     @property
     def sent(self) -> int:
         """The number of statements sent on its connections, without handlers' transactions."""
-        return super().sent + sum(holder.role.statements for holder in self.held.connections.all)
+        return super().sent + sum(holder.borrowed.statements for holder in self.open_claims.connections.all)
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
-        self.held.commit.check_writable()
-        if not self._claimer.cautious and (claimed := await self.locker.claim(limit, max_bytes)) is not None:
+        self.open_claims.committer.check_writable()
+        if not self._claimer.in_crash_recovery and (claimed := await self.locker.claim(limit, max_bytes)) is not None:
             return claimed
         # Suspects, rows beyond their attempts and large bodies are claimed by lease.
-        if self.held.journal is not None:
-            await self.held.journal.fold()
+        if self.open_claims.journal is not None:
+            await self.open_claims.journal.fold()
         return await self._claimer.claim(limit, max_bytes)
 
-    async def _found_nothing(self) -> None:
-        await self.held.connections.rest()
+    async def _on_queue_empty(self) -> None:
+        await self.open_claims.connections.end_idle_transactions()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`. Settlements are durable when their claim has ended: when its last row is settled, or
         after one second. For rows with a lease, they are durable when this returns."""
         self._check_open()
-        self.held.commit.check_writable()
+        self.open_claims.committer.check_writable()
         self._lost_rows.settling = settlements
-        late = self.held.record(settlements)
-        errors = await self.held.settle_late(late) if late else ()
-        self._note_settled()
-        if self._claimer.cautious:
+        late = self.open_claims.record(settlements)
+        errors = await self.open_claims.settle_late(late) if late else ()
+        self._record_settled()
+        if self._claimer.in_crash_recovery:
             self._after_settling()
         self._wake_for_returned()
         return errors
 
     def _locks_lost(self) -> None:
-        self._range_starts.clear()
-        self._timing.locks_lost()
+        """Scan the queue from its beginning again, because the rows of a lost claim are free."""
+        self._cursors.clear()
+        self._timing.tick_now()
 
-    def _lose_what_lapsed(self) -> None:
-        """See `QueueSource._lose_what_lapsed`. The server ends idle sessions, and a process that was suspended may not
+    def _check_leases(self) -> None:
+        """See `QueueSource._check_leases`. The server ends idle sessions, and a process that was suspended may not
         know it yet."""
-        self.held.lose_lapsed()
-        super()._lose_what_lapsed()
+        self.open_claims.lose_expired()
+        super()._check_leases()
 
-    def _dropped(self, deliveries: Sequence[PostgresDelivery]) -> None:
-        """See `QueueSource._dropped`. Locked rows are already free, and only their journal entry counts."""
-        held = [delivery.id for delivery in deliveries if type(delivery.claim) is LockedClaim]
-        if self.held.journal is not None:
-            self.held.journal.unbegun.update(held)
-        super()._dropped([delivery for delivery in deliveries if type(delivery.claim) is not LockedClaim])
+    def _on_dropped(self, deliveries: Sequence[PostgresDelivery]) -> None:
+        """See `QueueSource._on_dropped`. Locked rows are already free, and only their journal entry counts."""
+        locked_ids = [delivery.id for delivery in deliveries if type(delivery.claim) is LockedClaim]
+        if self.open_claims.journal is not None:
+            self.open_claims.journal.unstarted_ids.update(locked_ids)
+        super()._on_dropped([delivery for delivery in deliveries if type(delivery.claim) is not LockedClaim])
 
     async def commit_finished(self) -> None:
         """End all claims, because their settlements are durable only then."""
-        await self.held.end_all()
+        await self.open_claims.end_all()
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`. If a row has its own claim, the handler uses that transaction. Otherwise the rows
         are leased first."""
         self._check_open()
         rows = cast("Sequence[PostgresDelivery]", deliveries)
-        claim = rows[0].claim if self.locker.is_for_handlers and not self.leases_first else None
-        if type(claim) is LockedClaim and claim.open and isinstance(claim.holder, HandlerClaimConnection):
+        claim = rows[0].claim if self.locker.is_for_handlers and not self.leases_before_handling else None
+        if type(claim) is LockedClaim and claim.is_open and isinstance(claim.holder, HandlerClaimConnection):
             return MessageTransaction(self, rows[0], claim, claim.holder)
-        return LeasedTransaction(self, self._facts, self.pool, self.transaction_publisher(), rows, self.held.lease)
+        return LeasedTransaction(
+            self, self._facts, self.pool, self.transaction_publisher(), rows, self.open_claims.convert_to_leases
+        )
 
-    def _end(self) -> None:
-        super()._end()
-        self.held.connections.stop()
+    def _stop_claiming(self) -> None:
+        super()._stop_claiming()
+        self.open_claims.connections.stop()
 
     async def flush(self, deadline: float) -> None:
         """See `Source.flush`. Ends all claims, and unfinished rows get a lease."""
         self._check_open()
         try:
             async with asyncio.timeout_at(deadline):
-                await self.held.end_all()
+                await self.open_claims.end_all()
         except TimeoutError:
             pass
 
-    async def _give_back(self) -> None:
-        some = bool(self.held.claims)
-        interrupted = [row.id for row in self.out.rows.values() if row.interrupted]
-        await self.held.end_all(give_back=True)
-        await super()._give_back()
+    async def _release_all(self) -> None:
+        had_claims = bool(self.open_claims.claims)
+        interrupted = [row.id for row in self.in_flight.rows.values() if row.interrupted]
+        await self.open_claims.end_all(release=True)
+        await super()._release_all()
         if interrupted:
-            await self._settles.count(self.locker.sql.interrupted, interrupted)
-        if some:
-            self._connection.available(self.subscription.name)
+            await self._settle_connection.count(self.locker.sql.mark_interrupted, interrupted)
+        if had_claims:
+            self._connection.notify_available(self.subscription.name)
 
     async def _disconnect(self) -> None:
         await super()._disconnect()
-        await self.held.disconnect()
+        await self.open_claims.disconnect()
 
     async def _register(self) -> None:
         await super()._register()
-        if self.held.journal is not None:
-            self.held.journal.consumer = self._claimer.consumer
+        if self.open_claims.journal is not None:
+            self.open_claims.journal.consumer = self._claimer.consumer
 
 
 class MessageTransaction(LockedTransaction):
@@ -178,21 +185,21 @@ class MessageTransaction(LockedTransaction):
         self, source: RowLockSource, delivery: PostgresDelivery, claim: LockedClaim, holder: HandlerClaimConnection
     ) -> None:
         super().__init__(source, source.transaction_publisher(), [delivery], claim, holder)
-        self._locks = source
+        self._lock_source = source
         self._delivery = delivery
 
-    def _ending(self) -> list[Statement]:
-        removal = self._locks.held.commit.removal(self._claim, [self._delivery.id])
-        return [statement_settings(), removal]
+    def _ack_statements(self) -> list[Statement]:
+        removal = self._lock_source.open_claims.committer.delete_statement(self._claim, [self._delivery.id])
+        return [statement_settings_sql(), removal]
 
-    def _not_begun(self) -> None:
-        self._locks.held.void(self._claim)
+    def _on_lost_before_start(self) -> None:
+        self._lock_source.open_claims.mark_void(self._claim)
 
-    async def _committed(self) -> None:
-        self._locks.held.committed(self._claim, self._delivery)
+    async def _on_committed(self) -> None:
+        self._lock_source.open_claims.record_handler_commit(self._claim, self._delivery)
 
-    async def _free(self) -> None:
-        by_handler = not is_ended(self.connection) and not self.connection.is_in_transaction()
-        self._locks.leases_first |= by_handler
-        self._locks.held.lose(self._claim)
+    async def _on_rolled_back(self) -> None:
+        was_ended_by_handler = not is_ended(self.connection) and not self.connection.is_in_transaction()
+        self._lock_source.leases_before_handling |= was_ended_by_handler
+        self._lock_source.open_claims.lose(self._claim)
         await self._holder.drop()

@@ -4,18 +4,18 @@ They run in transactions that began with the end of the previous one (``commit a
 and would hide newer messages. ``statement_timestamp()`` is also stable, so an index can be used with it.
 
 A claim changes nothing. Ending a row needs no token, because the row is locked. The attempt is counted when a row is
-given back or leased, or by the journal if the process dies.
+released or leased, or by the journal if the process dies.
 """
 
 from __future__ import annotations
 
-from streamfw_postgres.consume.statements import ABANDONED, ENDED, NOT_PAUSED, SETTLE_OTHERS
-from streamfw_postgres.history.tables import History, kept, removing
-from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, placed
-from streamfw_postgres.schema.row_ages import mark_sql
+from streamfw_postgres.consume.statements import ABANDONED, HISTORY_OUTCOME, NOT_PAUSED, SETTLE_OTHERS
+from streamfw_postgres.history.tables import History, delete_with_history, history_cte
+from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, with_schema
+from streamfw_postgres.schema.row_ages import due_mark_sql
 
-# $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, $7 ids to leave alone, as in the lease form. The
-# last column is the transaction id, for the journal.
+# $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, $7 ids to skip, as in the lease form. The last
+# column is the transaction id, for the journal.
 _CLAIM = """
 select c.id, c.attempt + 1, c.recovered + (c.token <> 0)::int, c.priority, date_part('epoch', c.created_at),
   c.message_id, c.key, c.headers, case when octet_length(c.body) <= $3 then c.body end, {transaction}
@@ -35,10 +35,11 @@ where id = any($1::bigint[])"""
 
 # $1 ids of rows whose handlers were interrupted. The end of their claims has written nothing.
 _INTERRUPTED = f"""
-update {{schema}}.message set lease_until = {mark_sql("statement_timestamp()")} where id = any(array(
+update {{schema}}.message set lease_until = {due_mark_sql("statement_timestamp()")} where id = any(array(
   select id from {{schema}}.message where id = any($1::bigint[]) and token = 0 for no key update skip locked))"""
 
-_LOCKED = {
+# Fills the placeholders of `SETTLE_OTHERS`.
+_FRAGMENTS_FOR_LOCKED_ROWS = {
     "attempt": "m.attempt + (u.what = 1)::int",
     "recovered": "(m.recovered + (m.token <> 0)::int)",
     "now": "statement_timestamp()",
@@ -46,10 +47,11 @@ _LOCKED = {
     "fence": "",
 }
 
-# $1 consumer, $2 token, $3 transaction, $4 ids. Returns the ids in the abandoned entries with tokens from $5 to $6, or
-# from $7 on. It need not wait for the disk: a crash of the *server* ends the session as well, and only forgets that a
-# delivery had begun. The subqueries hide the bounds, or the server would plan the statement for each claim.
-_NOTE = """
+# Writes a claim's entry into the journal of attempts; see `attempt_journal`. $1 consumer, $2 token, $3 transaction, $4
+# ids. Returns the ids in the abandoned entries with tokens from $5 to $6, or from $7 on. It need not wait for the disk:
+# a crash of the *server* ends the session as well, and only forgets that a delivery had begun. The subqueries hide the
+# bounds, or the server would plan the statement for each claim.
+_WRITE_ENTRY = """
 with hurry as materialized (select set_config('synchronous_commit', 'off', true)),
 noted as (
   insert into {schema}.claim_journal (consumer, token, xid, ids) select $1, $2, $3::text::xid8, $4::bigint[] from hurry)
@@ -61,7 +63,7 @@ select coalesce(array_agg(i.id), '{}') from (
 cross join unnest(j.ids) i (id) where {abandoned}"""
 
 # $1 consumer, $2 tokens of claims that only lost their connection, $3 tokens of claims that no handler has seen, $4
-# rows of $2 whose handler had not begun. The last two do not count. Counts a delivery for each row in abandoned
+# rows of $2 whose handler had not started. The last two do not count. Counts a delivery for each row in abandoned
 # entries. A locked row stays in its entry, because another claim has it, and that one checks the entries before its
 # handler starts. Returns the number of counted rows, and the tokens of remaining entries.
 _FOLD = """
@@ -91,30 +93,35 @@ over as (
 select (select count(*) from counted), array(select token from later)"""
 
 
-_DONE = "delete from {schema}.message where id = any($1::bigint[])"
+_DELETE = "delete from {schema}.message where id = any($1::bigint[])"
 _ATTEMPT = "g.attempt + 1"  # of a removed row, because a claim does not write it
 
 
 class LockStatements:
-    """All statements of this form, for one schema. With a `history`, those that end messages remember them."""
+    """All statements of this form, for one schema.
+
+    With a `history`, those that remove messages also record them there.
+    """
 
     def __init__(self, schema: str = DEFAULT_SCHEMA, history: History | None = None) -> None:
-        def made(text: str, **more: str) -> str:
-            for name, value in more.items():
+        def fill(text: str, **fragments: str) -> str:
+            for name, value in fragments.items():
                 text = text.replace("{" + name + "}", value)
-            return placed(text, schema)
+            return with_schema(text, schema)
 
-        self.claim = made(_CLAIM, transaction="null::bigint")
-        self.claim_for_journal = made(_CLAIM, transaction="(select pg_current_xact_id()::text::bigint)")
-        self.lease = made(_LEASE)
-        self.interrupted = made(_INTERRUPTED)
-        self.not_acked = made(SETTLE_OTHERS, kept=kept(history, ENDED, _ATTEMPT), **_LOCKED)
+        self.claim = fill(_CLAIM, transaction="null::bigint")
+        self.claim_for_journal = fill(_CLAIM, transaction="(select pg_current_xact_id()::text::bigint)")
+        self.lease = fill(_LEASE)
+        self.mark_interrupted = fill(_INTERRUPTED)
+        self.write_not_acked = fill(
+            SETTLE_OTHERS, kept=history_cte(history, HISTORY_OUTCOME, _ATTEMPT), **_FRAGMENTS_FOR_LOCKED_ROWS
+        )
         # $1 ids, all locked by this transaction.
-        self.done = made(removing(_DONE, history, _ATTEMPT))
-        self.note = made(_NOTE, abandoned=ABANDONED)
+        self.delete = fill(delete_with_history(_DELETE, history, _ATTEMPT))
+        self.write_entry = fill(_WRITE_ENTRY, abandoned=ABANDONED)
         # $1 consumer, $2 token.
-        self.withdraw = made("delete from {schema}.claim_journal where consumer = $1 and token = $2")
-        self.fold = made(_FOLD, abandoned=ABANDONED)
-        # The same, with the journal entry: $2 consumer, $3 token.
-        over = "over as (delete from {schema}.claim_journal where consumer = $2 and token = $3)"
-        self.done_noted = made(removing(_DONE, history, _ATTEMPT, first=over))
+        self.delete_entry = fill("delete from {schema}.claim_journal where consumer = $1 and token = $2")
+        self.fold = fill(_FOLD, abandoned=ABANDONED)
+        # Like `delete`, and also deletes the journal entry: $2 consumer, $3 token.
+        delete_entry = "over as (delete from {schema}.claim_journal where consumer = $2 and token = $3)"
+        self.delete_with_entry = fill(delete_with_history(_DELETE, history, _ATTEMPT, leading_cte=delete_entry))

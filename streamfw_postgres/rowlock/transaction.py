@@ -20,17 +20,17 @@ from streamfw.errors import BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.transaction import HandlerTransaction, QueueFacts
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
-from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import handler_cut
+from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
+from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended
+from streamfw_postgres.sessions.settings import handler_connection_lost
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import OWN_ROLE, UNGUARD, PostgresUnit, Publisher, forget_transaction
+from streamfw_postgres.store.transaction import CLOSE_GUARD, RESET_ROLE, PostgresUnit, Publisher, forget_transaction
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 
 
 class LeasedTransaction(HandlerTransaction):
-    """The transaction of rows that share their claim with others. `lease` gives them a lease first."""
+    """The transaction of rows that share their claim with others. `convert_to_leases` gives them a lease first."""
 
     def __init__(
         self,
@@ -39,14 +39,14 @@ class LeasedTransaction(HandlerTransaction):
         pool: HandlerPool,
         publisher: Publisher,
         deliveries: Sequence[PostgresDelivery],
-        lease: Callable[[Sequence[PostgresDelivery]], Awaitable[None]],
+        convert_to_leases: Callable[[Sequence[PostgresDelivery]], Awaitable[None]],
     ) -> None:
         super().__init__(source, queue, pool, publisher, deliveries)
-        self._lease = lease
+        self._convert_to_leases = convert_to_leases
 
     async def __aenter__(self) -> Self:
         """See `HandlerTransaction.__aenter__`."""
-        await self._lease(self._deliveries)
+        await self._convert_to_leases(self._deliveries)
         return await super().__aenter__()
 
 
@@ -67,22 +67,22 @@ class LockedTransaction(PostgresUnit):
         self._claim = claim
         self._holder = holder
         self._pool = holder.pool
-        self._savepoint = False
+        self._has_savepoint = False
 
     @abstractmethod
-    def _ending(self) -> list[Statement]:
-        """Return the statements that end the rows."""
+    def _ack_statements(self) -> list[Statement]:
+        """Return the statements that acknowledge the rows."""
 
     @abstractmethod
-    async def _committed(self) -> None:
-        """Tell the source that the rows have ended."""
+    async def _on_committed(self) -> None:
+        """Notify the source that the rows are settled."""
 
     @abstractmethod
-    async def _free(self) -> None:
-        """Tell the source that the transaction was rolled back."""
+    async def _on_rolled_back(self) -> None:
+        """Notify the source that the transaction was rolled back."""
 
-    def _not_begun(self) -> None:
-        """Tell the source that the connection was lost before the handler began."""
+    def _on_lost_before_start(self) -> None:
+        """Notify the source that the connection was lost before the handler started."""
 
     def belongs_to(self, connection: object) -> bool:
         """See `UnitOfWork.belongs_to`."""
@@ -91,23 +91,25 @@ class LockedTransaction(PostgresUnit):
     async def __aenter__(self) -> LockedTransaction:
         """Begin the handler's part. Raises `LeaseLost` if the connection was lost, and the row with it."""
         if self._claim.lost:
-            self._not_begun()
+            self._on_lost_before_start()
             raise LeaseLost(self._deliveries[0], "its connection was lost before its handler began")
         self.connection = self._holder.connection
-        link = getattr(self.connection, "_con", None) or self.connection
+        link = getattr(self.connection, "_con", None) or self.connection  # the connection behind the pool's proxy
         self.link = link
-        self._holder.entered = True
+        self._holder.has_handler = True
         try:
             if is_ended(link):
                 raise ConnectionError("the connection was lost")
             self._prepared = link.prepared
             with self._holder.deadline():
-                await self._open_with(["savepoint streamfw", link.restoring(), *self._guard()])
+                await self._run_with_marks(
+                    ["savepoint streamfw", link.restore_settings_sql(), *self._guard_statements()]
+                )
         except DRIVER_ERRORS as error:
-            self._not_begun()
-            await self._broken()
-            raise translated(error, "beginning a handler's transaction") from error
-        self._savepoint = True
+            self._on_lost_before_start()
+            await self._abandon()
+            raise translate_error(error, "beginning a handler's transaction") from error
+        self._has_savepoint = True
         self._hand_over()
         return self
 
@@ -115,62 +117,69 @@ class LockedTransaction(PostgresUnit):
         """Commit, or roll back and settle. Raises `BrokerError` if nothing was committed. If a deferred constraint
         refuses the commit, the handler has failed and the row stays locked. After other errors the row is free."""
         if not isinstance(outcome, Ack):
-            await self._leave()
-            errors = await self._source.settle([Settlement(one, outcome) for one in self._deliveries])
+            await self._roll_back_to_savepoint()
+            errors = await self._source.settle([Settlement(delivery, outcome) for delivery in self._deliveries])
             if errors:
                 raise errors[0]
             return
         await self._take_back()
         try:
             if not self.connection.is_in_transaction():
-                await self._broken()
+                await self._abandon()
                 raise BrokerRefused("Postgres: a handler said commit or rollback itself, which let go of its message")
             # Deferred constraints come first: a failure at the commit would release the rows.
-            script = [UNGUARD, "set constraints all immediate", OWN_ROLE, *self._last_statements(), *self._ending()]
+            script = [
+                CLOSE_GUARD,
+                "set constraints all immediate",
+                RESET_ROLE,
+                *self._last_statements(),
+                *self._ack_statements(),
+            ]
             with self._holder.deadline():
                 await run_script(self.link, [*script, "commit"], self._prepared)
         except DRIVER_ERRORS as error:
-            known = self._holder.limit() or translated(error, "ending a handler's transaction")
+            broker_error = self._holder.time_limit_error() or translate_error(error, "ending a handler's transaction")
             # After a serialization failure, this snapshot can never be committed.
-            if not isinstance(known, BrokerRefused) or is_ended(self.connection):
-                await self._broken()
-            raise known from error
+            if not isinstance(broker_error, BrokerRefused) or is_ended(self.connection):
+                await self._abandon()
+            raise broker_error from error
         except asyncio.CancelledError:
-            end(self.connection)  # it may be committed or not
-            await self._broken()
+            end_connection(self.connection)  # it may be committed or not
+            await self._abandon()
             raise
-        self._savepoint = False
-        self._holder.entered = False
+        self._has_savepoint = False
+        self._holder.has_handler = False
         forget_transaction(self.link)
         await self._holder.drop()
         self._publisher.committed()
-        await self._committed()
+        await self._on_committed()
 
-    async def _broken(self) -> None:
-        self._savepoint = False
-        self._holder.entered = False
+    async def _abandon(self) -> None:
+        """Give up the transaction, so that its rows are free again."""
+        self._has_savepoint = False
+        self._holder.has_handler = False
         forget_transaction(self.link)
-        await self._free()
+        await self._on_rolled_back()
 
-    async def _leave(self) -> None:
+    async def _roll_back_to_savepoint(self) -> None:
         """Roll the handler's writes back. The row stays locked."""
-        if not self._savepoint:
+        if not self._has_savepoint:
             return
-        self._savepoint = False
-        self._holder.entered = False
+        self._has_savepoint = False
+        self._holder.has_handler = False
         await self._take_back()
         try:
             with self._holder.deadline():
                 await self.connection.execute("rollback to streamfw")
         except DRIVER_ERRORS:
-            await self._broken()
+            await self._abandon()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Roll the handler's writes back, unless `finish` was called. The delivery stays open. Raises like
         `HandlerTransaction.__aexit__`."""
-        lost = isinstance(error, DRIVER_ERRORS) and is_ended(self.connection)
-        await self._leave()
-        if lost:
-            raise self._holder.limit() or handler_cut(error) from error
+        was_lost = isinstance(error, DRIVER_ERRORS) and is_ended(self.connection)
+        await self._roll_back_to_savepoint()
+        if was_lost:
+            raise self._holder.time_limit_error() or handler_connection_lost(error) from error

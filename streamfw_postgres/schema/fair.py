@@ -27,8 +27,8 @@ FIRST_TURN: Final = 2**30
 LAST_TURN: Final = 2**31 - 1
 
 
-# $1 consumer, $2 whether it should be fair. Ends its fairness, or returns true if that has to begin.
-USUAL_SQL: Final = """
+# $1 consumer, $2 whether it should be fair. Ends its fairness, or returns true if `MAKE_FAIR_SQL` has to start it.
+CHECK_FAIRNESS_SQL: Final = """
 with plain as (update {schema}.consumer set usual_priority = 0 where id = $1 and usual_priority <> 0 and not $2::bool)
 select $2 and usual_priority = 0 from {schema}.consumer where id = $1"""
 MAKE_FAIR_SQL: Final = "select {schema}.make_fair($1)"
@@ -60,7 +60,7 @@ moved as (
   from free t where m.id = t.id)
 select exists (select from turns where turn > priority and id = any($1))"""
 # $1 consumer, $2 the turn of the messages that were claimed last.
-MOVE_TURN_SQL: Final = "update {schema}.consumer set fair_time = $2 where id = $1 and fair_time < $2"
+ADVANCE_TURN_SQL: Final = "update {schema}.consumer set fair_time = $2 where id = $1 and fair_time < $2"
 # $1 consumer. Starts again from the first turn, if no message has one.
 RESTART_TURNS_SQL: Final = f"""
 update {{schema}}.consumer c set fair_time = {FIRST_TURN} where c.id = $1

@@ -1,5 +1,5 @@
 """The column `headers`, which all brokers with tables write in the same way."""
 
-from streamfw.brokerkit.header_column import ASKING, decode, encode, readable
+from streamfw.brokerkit.header_column import REPLY_TO_MARKER, decode, decode_or_empty, encode
 
-__all__ = ["ASKING", "decode", "encode", "readable"]
+__all__ = ["REPLY_TO_MARKER", "decode", "decode_or_empty", "encode"]

@@ -9,7 +9,7 @@ import re
 
 DEFAULT_SCHEMA = "streamfw"
 # `{schema}` stands for the quoted schema. Our SQL has no other braces.
-_PLACE = re.compile(r"'?\{schema\}")
+_SCHEMA_PLACEHOLDER = re.compile(r"'?\{schema\}")
 
 
 def quoted(name: str) -> str:
@@ -17,14 +17,14 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def placed(sql: str, schema: str) -> str:
+def with_schema(sql: str, schema: str) -> str:
     """Replace ``{schema}`` in `sql`, also within literals such as ``'{schema}.message'``."""
     name = quoted(schema)
     literal = "'" + name.replace("'", "''")
-    return _PLACE.sub(lambda found: literal if found[0].startswith("'") else name, sql.strip())
+    return _SCHEMA_PLACEHOLDER.sub(lambda match: literal if match[0].startswith("'") else name, sql.strip())
 
 
-def checked_schema(name: str) -> str:
+def validate_schema_name(name: str) -> str:
     """Return `name` if it can be the schema's name. Raises `ValueError` otherwise.
 
     A dollar sign is not allowed, because the functions' bodies are dollar-quoted and contain the name.

@@ -1,4 +1,4 @@
-"""Brings the tables of one part up to date, on a connection of its own."""
+"""Checks, plans and applies the migrations of a feature's tables, on a connection of its own."""
 
 from __future__ import annotations
 
@@ -8,54 +8,59 @@ from contextlib import asynccontextmanager
 import asyncpg
 
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
 from streamfw_postgres.sessions.dedicated import Connector, DedicatedConnection
-from streamfw_postgres.sessions.settings import OURS
+from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS
 
 from . import migrations
 from .identifiers import quoted
-from .migrations import Part, check_version, current_version
+from .migrations import MigrationSeries, check_version, current_version
 from .sequences import sequence_warnings
 
 
-async def planned(connect: Connector, schema: str, parts: Sequence[Part]) -> list[str]:
-    """Return the SQL that `migrated` would run for these parts. Raises `BrokerError`."""
+async def plan_migrations(connect: Connector, schema: str, all_series: Sequence[MigrationSeries]) -> list[str]:
+    """Return the SQL that `apply_migrations` would run for these series. Raises `BrokerError`."""
     steps: list[str] = []
-    async with _session(connect, schema) as connection:
-        for part in parts:
-            steps += await migrations.plan(connection, schema, part, later=bool(steps))
+    async with _migration_session(connect, schema) as connection:
+        for series in all_series:
+            steps += await migrations.plan(connection, schema, series, has_earlier_sql=bool(steps))
     return steps
 
 
-async def migrated(connect: Connector, schema: str, part: Part, tries: int = 10) -> list[str]:
-    """Apply the missing migrations of a part and return their numbers and titles. Raises `BrokerError`."""
-    async with _session(connect, schema) as connection:
-        await migrations.refuse_read_only(connection)
-        if not await migrations.pending(connection, schema, part):
+async def apply_migrations(connect: Connector, schema: str, series: MigrationSeries, tries: int = 10) -> list[str]:
+    """Apply the missing migrations of a series and return their numbers and titles. Raises `BrokerError`."""
+    async with _migration_session(connect, schema) as connection:
+        await migrations.check_not_read_only(connection)
+        if not await migrations.pending_migrations(connection, schema, series):
             return []
-        applied = await migrations.apply(connection, schema, part, tries)
-        return [f"{part.name} {m.version}: {m.title}" for m in applied]
+        applied = await migrations.apply(connection, schema, series, tries)
+        return [f"{series.name} {migration.version}: {migration.title}" for migration in applied]
 
 
 async def check_sequences(connect: Connector, schema: str) -> list[str]:
     """Return a warning for each identity sequence that is behind its table. Raises `BrokerError`."""
-    async with _session(connect, schema) as connection:
+    async with _migration_session(connect, schema) as connection:
         return await sequence_warnings(connection, schema)
 
 
-async def require(role: DedicatedConnection, connect: Connector, schema: str, part: Part, migrates: bool) -> None:
-    """Check that the tables of a feature exist, when it is first used. With `migrates`, create or update them. Raises
-    `BrokerError`."""
-    version, compatible = await role.run(lambda connection: current_version(connection, schema, part))
-    if migrates and version < part.newest:
-        await migrated(connect, schema, part, tries=1)
+async def require_tables(
+    checking: DedicatedConnection, connect: Connector, schema: str, series: MigrationSeries, auto_migrate: bool
+) -> None:
+    """Check that the tables of a feature exist, when it is first used.
+
+    With `auto_migrate`, create or update them. Raises `BrokerError`.
+    """
+    version, compatible_from = await checking.run(lambda connection: current_version(connection, schema, series))
+    if auto_migrate and version < series.newest_version:
+        await apply_migrations(connect, schema, series, tries=1)
     else:
-        check_version(version, compatible, schema, part.newest, part.name)
+        check_version(version, compatible_from, schema, series.newest_version, series.name)
 
 
 @asynccontextmanager
-async def _session(connect: Connector, schema: str) -> AsyncIterator[asyncpg.Connection]:
-    connection = await connect("migrating", {**OURS, "statement_timeout": "0"})
+async def _migration_session(connect: Connector, schema: str) -> AsyncIterator[asyncpg.Connection]:
+    """Yield a new connection without a statement timeout, and turn its errors into `BrokerError`."""
+    connection = await connect("migrating", {**OWN_SESSION_SETTINGS, "statement_timeout": "0"})
     try:
         yield connection
     except asyncpg.InsufficientPrivilegeError as error:
@@ -65,6 +70,6 @@ async def _session(connect: Connector, schema: str) -> AsyncIterator[asyncpg.Con
             f"create schema {quoted(schema)} authorization <role>"
         ) from error
     except DRIVER_ERRORS as error:
-        raise translated(error, f"migrating schema {schema!r}") from error
+        raise translate_error(error, f"migrating schema {schema!r}") from error
     finally:
         connection.terminate()

@@ -1,9 +1,9 @@
 """The versions of the database schema, one series for each feature that has tables.
 
-A feature's tables are a `Part`. Each part counts its own versions, so a new table of one feature never stops a service
-that does not use that feature.
+A feature's tables have one `MigrationSeries`, which messages for users call a *part*. Each series counts its own
+versions, so a new table of one feature never stops a service that does not use that feature.
 
-The migrations of a part are the files in its folder of ``streamfw_postgres/migrations``.
+The migrations of a series are the files in its folder of ``streamfw_postgres/migrations``.
 
 A released migration is never edited. Every change is a new one. `compatible_from` is the lowest schema version that a
 release must know to work with the result. For example, a release that knows version 3 accepts a database at version 5
@@ -24,77 +24,79 @@ import msgspec
 from streamfw.brokerkit.migration_files import Migration, read_migrations
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
-from .identifiers import placed, quoted
+from .identifiers import quoted, with_schema
 
 __all__ = [
     "Migration",
-    "Part",
+    "MigrationSeries",
     "apply",
+    "check_not_read_only",
     "check_version",
     "current_version",
-    "part_names",
-    "pending",
+    "migration_sql",
+    "pending_migrations",
     "plan",
-    "refuse_read_only",
-    "sql_of",
+    "series_names",
 ]
 
 _FOLDER = files("streamfw_postgres") / "migrations"
 
 
-class Part(msgspec.Struct, frozen=True):
-    """The tables of one feature, and their versions."""
+class MigrationSeries(msgspec.Struct, frozen=True):
+    """The migrations of one feature's tables, in the order of their versions."""
 
     name: str
     migrations: tuple[Migration, ...]
 
     @classmethod
-    def read(cls, name: str) -> Part:
-        """Return the part whose files are in ``streamfw_postgres/migrations/<name>``."""
+    def read(cls, name: str) -> MigrationSeries:
+        """Return the series whose files are in ``streamfw_postgres/migrations/<name>``."""
         return cls(name, read_migrations(_FOLDER / name))
 
     @property
-    def newest(self) -> int:
+    def newest_version(self) -> int:
         """The version that this release knows."""
         return self.migrations[-1].version
 
     @property
-    def book(self) -> str:
-        """The table that records which migrations were applied. Each part has one, because an older release must not
-        see the versions of parts that it does not know."""
+    def version_table(self) -> str:
+        """The table that records which migrations were applied.
+
+        Each series has one, because an older release must not see the versions of series that it does not know.
+        """
         return "migration" if self.name == "queues" else f"{self.name}_migration"
 
 
-def part_names() -> list[str]:
-    """Return the names of all parts, in alphabetical order."""
+def series_names() -> list[str]:
+    """Return the names of all series, in alphabetical order."""
     return sorted(folder.name for folder in _FOLDER.iterdir() if folder.is_dir())
 
 
-_SCHEMA = "create schema {schema};\n"
+_CREATE_SCHEMA = "create schema {schema};\n"
 _SCHEMA_EXISTS = "select exists (select from pg_catalog.pg_namespace where nspname = $1)"
-_BOOK = """create table if not exists {schema}.%s (
+_CREATE_VERSION_TABLE = """create table if not exists {schema}.%s (
   version int primary key,
   title text not null,
   compatible_from int not null,
   applied_at timestamptz not null default clock_timestamp()
 );"""
-_EXISTS = """select exists (select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-  where n.nspname = $1 and c.relname = $2)"""
-_NOTE = "insert into {schema}.%s (version, title, compatible_from) values (%d, '%s', %d);"
+_TABLE_EXISTS = """select exists (select from pg_catalog.pg_class c
+  join pg_catalog.pg_namespace n on n.oid = c.relnamespace where n.nspname = $1 and c.relname = $2)"""
+_RECORD_VERSION = "insert into {schema}.%s (version, title, compatible_from) values (%d, '%s', %d);"
 # Sessions that have locked a table of the schema. State and time are null for those of other roles.
-_HOLDERS = """
+_LOCK_HOLDERS = """
 select distinct a.pid, a.application_name, a.state, a.usename, extract(epoch from now() - a.xact_start)::float8
 from pg_catalog.pg_locks l join pg_catalog.pg_class c on c.oid = l.relation
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace join pg_catalog.pg_stat_activity a on a.pid = l.pid
 where l.granted and a.datname = current_database() and n.nspname = $1
 and a.pid <> pg_backend_pid() order by 5 desc nulls last"""
 # One number for all schemas of a database, because migrations are rare and may wait for each other.
-_LOCK = "select pg_advisory_xact_lock(7377, 1);"
+_MIGRATION_LOCK = "select pg_advisory_xact_lock(7377, 1);"
 # All later statements wait behind a migration that waits for a table's lock. So it gives up soon and tries again.
-_PATIENCE = "set local lock_timeout = '3s';"
+_SET_LOCK_TIMEOUT = "set local lock_timeout = '3s';"
 
-# The versions that this release can do without, by part, and what is wrong until they are applied.
-_OPTIONAL = {
+# The versions that this release can do without, by series, and what is wrong until they are applied.
+_OPTIONAL_VERSIONS = {
     ("queues", 10): "a message's age counts from the beginning of its transaction, so max_age= may drop it too early",
     ("queues", 11): "processes get even shares of a limit, so a part of it may stay unused",
     ("slots", 2): "a gap in the changes of a slot is only logged, and pg_upgrade counts as one",
@@ -105,36 +107,48 @@ _OPTIONAL = {
 }
 
 
-def sql_of(migration: Migration, part: Part, schema: str) -> str:
+def migration_sql(migration: Migration, series: MigrationSeries, schema: str) -> str:
     """Return the SQL of one migration, including its entry in the table of migrations."""
-    body = placed(migration.sql, schema)
-    note = _NOTE % (part.book, migration.version, migration.title.replace("'", "''"), migration.compatible_from)
-    return f"{body}\n{placed(note, schema)}"
+    body = with_schema(migration.sql, schema)
+    record = _RECORD_VERSION % (
+        series.version_table,
+        migration.version,
+        migration.title.replace("'", "''"),
+        migration.compatible_from,
+    )
+    return f"{body}\n{with_schema(record, schema)}"
 
 
-async def book_of(connection: asyncpg.Connection, schema: str, part: Part, later: bool = False) -> str:
-    """Return the SQL that creates a missing schema and its table of migrations. `later`: other SQL before it creates
-    the schema.
+async def create_version_table_sql(
+    connection: asyncpg.Connection, schema: str, series: MigrationSeries, has_earlier_sql: bool = False
+) -> str:
+    """Return the SQL that creates a missing schema and the table of migrations of a series.
 
-    ``create schema if not exists`` would need the right to create schemas even if nothing has to be done.
+    `has_earlier_sql`: other SQL before it creates the schema. ``create schema if not exists`` would need the privilege
+    to create schemas even if nothing has to be done.
     """
-    exists = later or await connection.fetchval(_SCHEMA_EXISTS, schema)
-    return placed((_BOOK if exists else _SCHEMA + _BOOK) % part.book, schema)
+    exists = has_earlier_sql or await connection.fetchval(_SCHEMA_EXISTS, schema)
+    return with_schema(
+        (_CREATE_VERSION_TABLE if exists else _CREATE_SCHEMA + _CREATE_VERSION_TABLE) % series.version_table, schema
+    )
 
 
-async def current_version(connection: asyncpg.Connection, schema: str, part: Part) -> tuple[int, int]:
-    """Return the part's version in this database, and the lowest version that works with it. ``(0, 0)`` if the part was
-    never created."""
+async def current_version(connection: asyncpg.Connection, schema: str, series: MigrationSeries) -> tuple[int, int]:
+    """Return the version of a series in this database, and the lowest version that works with it.
+
+    Return ``(0, 0)`` if its tables were never created.
+    """
     # Not with to_regclass, which may return a cached "no such schema" from before a lock was granted.
-    if not await connection.fetchval(_EXISTS, schema, part.book):
+    if not await connection.fetchval(_TABLE_EXISTS, schema, series.version_table):
         return 0, 0
     row = await connection.fetchrow(
-        f"select coalesce(max(version), 0), coalesce(max(compatible_from), 0) from {quoted(schema)}.{part.book}"
+        "select coalesce(max(version), 0), coalesce(max(compatible_from), 0) from "
+        f"{quoted(schema)}.{series.version_table}"
     )
     return (int(row[0]), int(row[1])) if row else (0, 0)
 
 
-async def refuse_read_only(connection: asyncpg.Connection) -> None:
+async def check_not_read_only(connection: asyncpg.Connection) -> None:
     """Raise `BrokerRefused` if a setting of the user or the database forbids writing."""
     role = await connection.fetchval(
         "select current_user where current_setting('default_transaction_read_only') = 'on' and not pg_is_in_recovery()"
@@ -146,87 +160,101 @@ async def refuse_read_only(connection: asyncpg.Connection) -> None:
         )
 
 
-def check_version(version: int, compatible_from: int, schema: str, known: int, part: str = "queues") -> None:
-    """Raise `BrokerRefused` unless a release that knows schema version `known` of this part can work with the
-    database. Warn if it works, but lacks a correction."""
-    what = f"schema {schema!r}" if part == "queues" else f"the part {part!r} of schema {schema!r}"
-    missing = [(part, number) for number in range(version + 1, known + 1)]
-    if missing and all(one in _OPTIONAL for one in missing):
-        _warn_once(what, version, "; ".join(_OPTIONAL[one] for one in missing))
+def check_version(
+    version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues"
+) -> None:
+    """Raise `BrokerRefused` unless a release that knows schema version `known_version` of this series can work with the
+    database. Warn if it works, but lacks a correction.
+    """
+    subject = f"schema {schema!r}" if series_name == "queues" else f"the part {series_name!r} of schema {schema!r}"
+    missing = [(series_name, number) for number in range(version + 1, known_version + 1)]
+    if missing and all(step in _OPTIONAL_VERSIONS for step in missing):
+        _warn_once(subject, version, "; ".join(_OPTIONAL_VERSIONS[step] for step in missing))
     elif missing:
-        have = f"is at version {version}" if version else "does not exist"
+        state = f"is at version {version}" if version else "does not exist"
         raise BrokerRefused(
-            f"{what} {have}, this release needs version {known}: run `streamfw postgres migrate`, "
+            f"{subject} {state}, this release needs version {known_version}: run `streamfw postgres migrate`, "
             "or set auto_migrate=true"
         )
-    if compatible_from > known:
+    if compatible_from > known_version:
         raise BrokerRefused(
-            f"{what} is at version {version}, which works from version {compatible_from} on, and this "
-            f"release knows {known}: upgrade streamfw"
+            f"{subject} is at version {version}, which works from version {compatible_from} on, and this "
+            f"release knows {known_version}: upgrade streamfw"
         )
 
 
 @cache
-def _warn_once(what: str, version: int, faults: str) -> None:
+def _warn_once(subject: str, version: int, faults: str) -> None:
     text = "%s is at version %d: run `streamfw postgres migrate`, and restart. Until then, %s"
-    logging.getLogger("streamfw.postgres").warning(text, what, version, faults)
+    logging.getLogger("streamfw.postgres").warning(text, subject, version, faults)
 
 
-async def pending(connection: asyncpg.Connection, schema: str, part: Part) -> list[Migration]:
-    """Return the migrations of this part that the database lacks."""
-    version, _ = await current_version(connection, schema, part)
-    return [m for m in part.migrations if m.version > version]
+async def pending_migrations(connection: asyncpg.Connection, schema: str, series: MigrationSeries) -> list[Migration]:
+    """Return the migrations of this series that the database lacks."""
+    version, _ = await current_version(connection, schema, series)
+    return [migration for migration in series.migrations if migration.version > version]
 
 
-async def plan(connection: asyncpg.Connection, schema: str, part: Part, later: bool = False) -> list[str]:
-    """Return the SQL that `apply` would run. `later`: after that of another part."""
-    todo = await pending(connection, schema, part)
-    book = [await book_of(connection, schema, part, later)] if todo and todo[0].version == 1 else []
-    return book + [sql_of(m, part, schema) for m in todo]
+async def plan(
+    connection: asyncpg.Connection, schema: str, series: MigrationSeries, has_earlier_sql: bool = False
+) -> list[str]:
+    """Return the SQL that `apply` would run. `has_earlier_sql`: it follows the SQL of another series."""
+    missing = await pending_migrations(connection, schema, series)
+    preamble = (
+        [await create_version_table_sql(connection, schema, series, has_earlier_sql)]
+        if missing and missing[0].version == 1
+        else []
+    )
+    return preamble + [migration_sql(migration, series, schema) for migration in missing]
 
 
-async def apply(connection: asyncpg.Connection, schema: str, part: Part, tries: int = 10) -> list[Migration]:
+async def apply(
+    connection: asyncpg.Connection, schema: str, series: MigrationSeries, tries: int = 10
+) -> list[Migration]:
     """Apply the missing migrations and return them. Each is one transaction.
 
     Several processes may do this at the same time. Waits up to 3 s for a lock, `tries` times per migration.
     """
     applied: list[Migration] = []
-    left = tries
+    tries_left = tries
     while True:
         try:
-            step = await _step(connection, schema, part)
+            migration = await _apply_next(connection, schema, series)
         except asyncpg.LockNotAvailableError:
-            left -= 1
-            if not left:
-                raise BrokerUnavailable(await _who_holds(connection, schema)) from None
+            tries_left -= 1
+            if not tries_left:
+                raise BrokerUnavailable(await _describe_lock_holders(connection, schema)) from None
             await asyncio.sleep(0.5)  # let the sessions that waited behind us go first
             continue
-        if step is None:
+        if migration is None:
             return applied
-        applied.append(step)
-        left = tries
+        applied.append(migration)
+        tries_left = tries
 
 
-async def _who_holds(connection: asyncpg.Connection, schema: str) -> str:
+async def _describe_lock_holders(connection: asyncpg.Connection, schema: str) -> str:
     """Return why a migration had to give up."""
-    holders = await connection.fetch(_HOLDERS, schema)
-    named = "; ".join(
+    holders = await connection.fetch(_LOCK_HOLDERS, schema)
+    sessions = "; ".join(
         f"pid {pid} ({name or 'unnamed'}, "
         + (f"role {role!r})" if seconds is None else f"{state}, in its transaction for {seconds:.0f} s)")
         for pid, name, state, role, seconds in holders[:5]
     )
-    who = f"held by {named}" if named else "held by a transaction that has ended since"
-    return f"Postgres: migrating schema {schema!r} waits for a lock on its tables, {who}: end it, or try again later"
+    held_by = f"held by {sessions}" if sessions else "held by a transaction that has ended since"
+    return (
+        f"Postgres: migrating schema {schema!r} waits for a lock on its tables, {held_by}: end it, or try again later"
+    )
 
 
-async def _step(connection: asyncpg.Connection, schema: str, part: Part) -> Migration | None:
+async def _apply_next(connection: asyncpg.Connection, schema: str, series: MigrationSeries) -> Migration | None:
+    """Apply the next missing migration in one transaction, and return it. Return None if none is missing."""
     async with connection.transaction(isolation="read_committed"):
-        await connection.execute(_LOCK)
-        todo = await pending(connection, schema, part)
-        if not todo:
+        await connection.execute(_MIGRATION_LOCK)
+        missing = await pending_migrations(connection, schema, series)
+        if not missing:
             return None
-        await connection.execute(_PATIENCE)
-        if todo[0].version == 1:
-            await connection.execute(await book_of(connection, schema, part))
-        await connection.execute(sql_of(todo[0], part, schema))
-        return todo[0]
+        await connection.execute(_SET_LOCK_TIMEOUT)
+        if missing[0].version == 1:
+            await connection.execute(await create_version_table_sql(connection, schema, series))
+        await connection.execute(migration_sql(missing[0], series, schema))
+        return missing[0]

@@ -1,9 +1,9 @@
-"""The tables of the queues, and the functions that publish from SQL."""
+"""The migrations of the queues' tables, and of the functions that publish from SQL."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from .migrations import Part
+from .migrations import MigrationSeries
 
-QUEUES: Final = Part.read("queues")
+QUEUES: Final = MigrationSeries.read("queues")

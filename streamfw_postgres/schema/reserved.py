@@ -1,4 +1,4 @@
-"""The reserved permits of a group; see `streamfw.contracts.limits`.
+"""SQL for the permits that the processes of a group reserve under a shared limit; see `streamfw.contracts.limits`.
 
 A process that holds permits, or waits for one, has a row in the table ``member`` whose column `reserved` is set. This
 row is separate from the row of the process's source. Sources of earlier releases do not reserve permits. They divide
@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from typing import Final
 
-RESERVED_VERSION: Final = 11
+RESERVED_PERMITS_VERSION: Final = 11  # the version of the queues' schema from which permits can be reserved
 
 
-# $1 queue, $2 group.
-DIVIDERS_SQL: Final = """
+# $1 queue, $2 group. Counts the sources that divide the limit instead of reserving permits.
+COUNT_DIVIDING_SOURCES_SQL: Final = """
 select count(*) from {schema}.member m join {schema}.consumer c on c.id = m.consumer
 where c.queue = $1 and c.grp = $2 and m.until > now() and m.reserved is null
   and (m.total is not null or m.permits > 0)"""

@@ -1,8 +1,8 @@
-"""Since when a row of the standard table is due; see `streamfw.brokerkit.ages`.
+"""SQL for the time since which a row of the standard table is due; see `streamfw.brokerkit.ages`.
 
 A row that has become due after its publication keeps that time in ``lease_until``, a thousand years earlier. Every
 release reads this *mark* as a lease that is over, even after the clock was set back. The retry of a held key has the
-end of its pause there.
+end of its delay there.
 """
 
 from __future__ import annotations
@@ -11,21 +11,22 @@ from typing import Final
 
 from streamfw.message import DUE
 
-from .row_states import TRIED_SQL
+from .row_states import WAS_TRIED_SQL
 
-_SHIFT: Final = "interval '8760000 hours'"  # days would depend on the time zone
+_MARK_SHIFT: Final = "interval '8760000 hours'"  # a thousand years, in hours because days would depend on the time zone
 _IS_MARK: Final = "m.lease_until < 'epoch'"
 
-SINCE_SQL: Final = f"""greatest(m.created_at,
-  coalesce(m.run_at, case when {_IS_MARK} then m.lease_until + {_SHIFT} else m.lease_until end))"""
+DUE_SINCE_SQL: Final = f"""greatest(m.created_at,
+  coalesce(m.run_at, case when {_IS_MARK} then m.lease_until + {_MARK_SHIFT} else m.lease_until end))"""
 """When the row ``m`` has become due, or will."""
 
-_DUE_HEADER: Final = f"""to_timestamp(
+_TIME_IN_DUE_HEADER: Final = f"""to_timestamp(
   substring(encode(m.headers, 'escape') from '"{DUE}".[ ]?"([0-9]{{10}}[.][0-9]{{3}})')::float8)"""
+# The start of a query, which continues with "null" or "not null".
 _FIRST: Final = "select * from {schema}.message m where m.consumer = o.id and m.run_at is"
-OUTBOX_SINCE_SQL: Final = f"""(
-  select min(case when not ({TRIED_SQL} or strpos(o.queue, '.to-') > 0) then {SINCE_SQL}
-    when {_DUE_HEADER} <= now() then {_DUE_HEADER} else m.created_at end)
+OUTBOX_DUE_SINCE_SQL: Final = f"""(
+  select min(case when not ({WAS_TRIED_SQL} or strpos(o.queue, '.to-') > 0) then {DUE_SINCE_SQL}
+    when {_TIME_IN_DUE_HEADER} <= now() then {_TIME_IN_DUE_HEADER} else m.created_at end)
   from {{schema}}.consumer o cross join lateral (
     ({_FIRST} null order by m.priority, m.id limit 5000) union all ({_FIRST} not null order by m.run_at limit 5000)) m
   where o.id = c.id and starts_with(o.queue, 'outbox.') and right(o.queue, 5) <> '.dead')"""
@@ -34,17 +35,20 @@ row, retries it, or moves it to another queue."""
 
 
 def age_sql(since: str) -> str:
-    """Return the seconds since a time. 0 if the time is null, or has not come."""
+    """Return SQL for the seconds since a time. It gives 0 if the time is null, or has not come."""
     return f"greatest(extract(epoch from now() - {since}), 0)::float8"
 
 
-def mark_sql(time: str) -> str:
+def due_mark_sql(time: str) -> str:
     """Return the value of ``lease_until`` for a row that is due at a time."""
-    return f"({time}) - {_SHIFT}"
+    return f"({time}) - {_MARK_SHIFT}"
 
 
-def returned_sql(after: str, now: str) -> str:
-    """Return the mark for the row ``m``, which comes back. `after` is its pause in seconds, or else `due_since`,
-    negated. A claim by a lock has left the former mark."""
+def requeued_mark_sql(after: str, now: str) -> str:
+    """Return SQL for the mark of the row ``m``, which goes back into its queue.
+
+    `after` is its delay in seconds, or else its `due_since`, negated. A claim by a lock has left the former mark in the
+    row, and the later of the two marks counts.
+    """
     time = f"case when {after} > 0 then {now} + {after} * interval '1 s' else least(to_timestamp(-{after}), {now}) end"
-    return f"greatest({mark_sql(time)}, case when {_IS_MARK} then m.lease_until end)"
+    return f"greatest({due_mark_sql(time)}, case when {_IS_MARK} then m.lease_until end)"

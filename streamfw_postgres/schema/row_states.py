@@ -6,7 +6,7 @@ from typing import Final
 
 import asyncpg
 
-from streamfw.brokerkit.header_column import FAILED
+from streamfw.brokerkit.header_column import LAST_ERROR_MARKER
 
 from .row_locks import ROW_LOCK_SQL
 
@@ -19,31 +19,37 @@ LOCKS_SQL: Final = """locks as materialized (
 """A ``with`` query: the open transactions and the advisory locks."""
 
 # A row lock is the id of its transaction in ``xmax``. A transaction does not see the rows of other open ones.
-TAKEN_SQL: Final = f"""(m.lease_until >= now()
+IS_CLAIMED_SQL: Final = f"""(m.lease_until >= now()
   or m.xmax in (select xid from locks where xid is not null)
   or {ROW_LOCK_SQL.format(q="m")} in (select number from locks where number is not null))"""
-"""Whether a process has the row ``m``, by a lease, a row lock or an advisory lock. Needs `LOCKS_SQL`."""
+"""Whether a process has claimed the row ``m``, by a lease, a row lock or an advisory lock. Needs `LOCKS_SQL`."""
 
-_TRIED: Final = f"({{q}}.attempt > 0 or position('{FAILED.decode()}'::bytea in {{q}}.headers) > 0)"
-TRIED_SQL: Final = _TRIED.replace("{q}", "m")
+_TRIED: Final = f"({{q}}.attempt > 0 or position('{LAST_ERROR_MARKER.decode()}'::bytea in {{q}}.headers) > 0)"
+WAS_TRIED_SQL: Final = _TRIED.replace("{q}", "m")
 """Whether the row ``m`` has used an attempt, or has an error."""
 MAY_HOLD_KEY_SQL: Final = f"""h.consumer = m.consumer and h.key_hash = hashtextextended(m.key, 0) and m.run_at is null
-  and {TRIED_SQL}"""
-"""Like `HOLDS_KEY_SQL`, but reads no other rows. It is also true behind the retry, for rows of a killed process."""
+  and {WAS_TRIED_SQL}"""
+"""Like `HOLDS_KEY_SQL`, but reads no other rows.
+
+So it is also true for later rows of the key that a killed process had tried.
+"""
 
 HOLDS_KEY_SQL: Final = f"""{MAY_HOLD_KEY_SQL} and not exists (
     select from {{schema}}.message e where e.consumer = h.consumer and e.run_at is null
       and (e.priority, e.id) < (m.priority, m.id) and e.key = m.key and {_TRIED.replace("{q}", "e")} offset 0)"""
 """Whether the row ``m`` is the retry for which the row ``h`` of ``held_key`` holds its key."""
 
-HOLDS_SQL: Final = "(select count(*) from {schema}.held_key h where h.consumer = c.id and h.until > now())"
+COUNT_HELD_KEYS_SQL: Final = "(select count(*) from {schema}.held_key h where h.consumer = c.id and h.until > now())"
 """The number of retries that hold a key of the group ``c``. Their rows look like waiting ones."""
 
 
-def counts_of(row: asyncpg.Record) -> tuple[int, int, float]:
-    """Return the waiting and the delayed messages, and the age of the oldest waiting one, from the columns ``ready``,
-    ``later``, ``holds``, ``oldest`` and ``in_outbox``."""
-    holding = min(row["holds"], row["ready"])
-    waiting = row["ready"] - holding
+def queue_counts(row: asyncpg.Record) -> tuple[int, int, float]:
+    """Return the numbers of waiting and of delayed messages, and the age of the oldest waiting one.
+
+    `row` has the columns ``ready``, ``later``, ``holds``, ``oldest`` and ``in_outbox``. A retry that holds its key
+    looks ready, and is counted as delayed.
+    """
+    held_retries = min(row["holds"], row["ready"])
+    waiting = row["ready"] - held_retries
     oldest = row["oldest"] if waiting else 0.0
-    return waiting, row["later"] + holding, max(oldest, row["in_outbox"])
+    return waiting, row["later"] + held_retries, max(oldest, row["in_outbox"])

@@ -10,12 +10,12 @@ from typing import Final
 
 import asyncpg
 
-from .identifiers import placed
+from .identifiers import with_schema
 
-_TABLES: Final = ("consumer", "journal", "log", "message")
+_TABLES_WITH_IDENTITY: Final = ("consumer", "journal", "log", "message")
 
 # $1 schema, $2 tables. Returns those that the role may read, together with the sequence of their column `id`.
-_READABLE: Final = """
+_READABLE_SEQUENCES: Final = """
 select t.relname, s.oid::regclass::text from pg_class t
 join pg_namespace n on n.oid = t.relnamespace
 join pg_depend d on d.refclassid = 'pg_class'::regclass and d.refobjid = t.oid
@@ -30,18 +30,18 @@ async def sequence_warnings(connection: asyncpg.Connection, schema: str) -> list
     """Return a warning for each sequence that is behind, with the statement that mends it. Sequences that the role may
     not read are left out."""
     warnings = []
-    for table_name, sequence in await connection.fetch(_READABLE, schema, _TABLES):
-        table = placed(f"{{schema}}.{table_name}", schema)
+    for table_name, sequence in await connection.fetch(_READABLE_SEQUENCES, schema, _TABLES_WITH_IDENTITY):
+        table = with_schema(f"{{schema}}.{table_name}", schema)
         # The sequence is read after the snapshot was taken, so a concurrent publish cannot make it look behind.
         ((highest_id, next_id),) = await connection.fetch(
             f"select (select max(id) from {table}), last_value + is_called::int from {sequence}"
         )
         if highest_id is None or next_id > highest_id:
             continue
-        name = await connection.fetchval("select quote_literal($1::text)", sequence)
+        sequence_literal = await connection.fetchval("select quote_literal($1::text)", sequence)
         warnings.append(
             f"the sequence {sequence} continues with {next_id}, but its table has ids up to {highest_id}, as after a "
             "move by logical replication. New rows would get out of order, or be refused. Stop the services, and run: "
-            f"select setval({name}, greatest(max(id), nextval({name}))) from {table};"
+            f"select setval({sequence_literal}, greatest(max(id), nextval({sequence_literal}))) from {table};"
         )
     return warnings

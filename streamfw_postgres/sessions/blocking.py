@@ -1,4 +1,4 @@
-"""Connections of psycopg to the broker's database, for the sessions of `def` handlers."""
+"""Opens blocking psycopg connections to the broker's database, for the sessions of `def` handlers."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from typing import Any, cast
 
 import psycopg
 
-from streamfw.brokerkit.keepalive import IDLE, INTERVAL, PROBES
+from streamfw.brokerkit.keepalive import IDLE_SECONDS, PROBE_COUNT, PROBE_INTERVAL_SECONDS
 from streamfw.contracts.store.sql import in_thread
 
-from .login import KEEPALIVES, Login
+from .login import KEEPALIVE_OPTIONS, Login
 from .settings import Session
 
 
-async def blocking_twin(session: Session, url: str, timeout: float) -> psycopg.Connection:
-    """Connect like `session`, which has found the primary, the current password and any pooler. TLS is as in `url`."""
+async def connect_psycopg_like(session: Session, url: str, timeout: float) -> psycopg.Connection:
+    """Open a psycopg connection like the asyncpg `session`, which has found the primary, the current password and any
+    pooler. TLS is as in `url`.
+    """
     # Asyncpg has no public way to these.
     server = cast(Any, session)._addr
     login = cast(Any, session)._params
@@ -38,18 +40,22 @@ async def blocking_twin(session: Session, url: str, timeout: float) -> psycopg.C
         application_name=name,
         options=" ".join(options).strip() or None,
         connect_timeout=math.ceil(timeout),
-        **_transport_of(url),
+        **_transport_parameters(url),
     )
-    threshold = None if session.pooled else 5
-    return await in_thread(lambda: psycopg.connect(conninfo, prepare_threshold=threshold))
+    prepare_threshold = None if session.pooled else 5  # behind a pooler, prepare no statements
+    return await in_thread(lambda: psycopg.connect(conninfo, prepare_threshold=prepare_threshold))
 
 
-def _transport_of(url: str) -> dict[str, str]:
+def _transport_parameters(url: str) -> dict[str, str]:
     """Return the parameters of TLS and TCP that mean to libpq what they mean to `Login`."""
-    wanted = ("ssl", "channel_binding", *KEEPALIVES)
-    given = {key: value for key, value in Login(url).parameters().items() if key.startswith(wanted)}
-    if given.get("sslrootcert") == "system":
+    prefixes = ("ssl", "channel_binding", *KEEPALIVE_OPTIONS)
+    parameters = {key: value for key, value in Login(url).parameters().items() if key.startswith(prefixes)}
+    if parameters.get("sslrootcert") == "system":
         # libpq refuses a weaker mode, and the OpenSSL in psycopg's wheel has another folder of certificates.
-        given |= {"sslmode": "verify-full", "sslrootcert": ssl.get_default_verify_paths().cafile or "system"}
-    probes = {"keepalives_idle": IDLE, "keepalives_interval": INTERVAL, "keepalives_count": PROBES}
-    return {name: str(value) for name, value in probes.items()} | given
+        parameters |= {"sslmode": "verify-full", "sslrootcert": ssl.get_default_verify_paths().cafile or "system"}
+    probes = {
+        "keepalives_idle": IDLE_SECONDS,
+        "keepalives_interval": PROBE_INTERVAL_SECONDS,
+        "keepalives_count": PROBE_COUNT,
+    }
+    return {name: str(value) for name, value in probes.items()} | parameters

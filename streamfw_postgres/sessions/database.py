@@ -1,11 +1,11 @@
 """Connects to the database that a URL names.
 
-The URL names a server that somebody else runs, or a directory for an embedded one. An embedded server runs from `start`
-to `stop`. If somebody kills it, the next connection starts it again.
+The URL names an external server, or a directory for an embedded one. An embedded server runs from `start` to `stop`. If
+it is killed, the next connection starts it again.
 
 A former primary may be frozen, or stay up. Its sessions then meet no error, or only after their time limit, which can
-be minutes. So the first connection that reaches another server ends all sessions of the former one. A process may
-have no other reason to connect, as during a migration, so a long statement of ours opens such a connection.
+be minutes. So the first connection that reaches another server ends all sessions of the former one. A process may have
+no other reason to connect, as during a migration, so a long statement of ours opens such a connection.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from streamfw.brokerkit.secrets import Secret
 from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
-from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translate_error
 from streamfw_postgres.private import ASYNCPG
 
 from .abandoned import AbandonedSessions
-from .hosts import Place
+from .hosts import HostArguments
 from .login import Login
-from .pooler import PoolerSession, PoolMode, configure, shares_processes
-from .server import identity_of, is_other_server
-from .settings import Session, open_session
+from .pooler import PoolerSession, PoolMode, apply_settings, detect_transaction_pooler
+from .server import is_other_server, read_identity
+from .settings import Session, initialize_session
 
 if TYPE_CHECKING:
     from streamfw_postgres.embedded.connecting import EmbeddedServer
@@ -45,13 +45,18 @@ if TYPE_CHECKING:
 
 EMBEDDED = "postgres+embedded"
 """The URL scheme of an embedded server."""
-LONG_STATEMENT = 10.0  # seconds between two looks for a failover while a statement of ours has no answer
+FAILOVER_CHECK_INTERVAL = 10.0  # seconds between two checks while one of our statements has no reply
 log = logging.getLogger("streamfw.postgres")
 
 
 class Database:
-    """Opens sessions. `timeout`: seconds for each host. `host`: another server than that of the URL, such as a
-    standby, with its port. `secret` replaces the password. `direct_url` leads past a pooler."""
+    """Opens sessions to one database.
+
+    - `timeout`: seconds for each host.
+    - `host`: another server than that of the URL, such as a standby, with its port.
+    - `secret`: replaces the password.
+    - `direct_url`: leads past a pooler.
+    """
 
     def __init__(
         self,
@@ -67,23 +72,24 @@ class Database:
         self._timeout = timeout
         self._secret = secret
         self._login = Login(url, secret, timeout)
-        self._place: dict[str, object] = {}
+        self._fixed_host: dict[str, object] = {}  # arguments of `asyncpg.connect` that override the URL
         if host is not None:
             name, _, port = host.rpartition(":") if ":" in host else (host, "", "")
-            self._place = {"host": name, "port": int(port or 5432), "target_session_attrs": "any"}
+            self._fixed_host = {"host": name, "port": int(port or 5432), "target_session_attrs": "any"}
         if direct_url is not None and _has_own_login(direct_url, url):
             secret = None
         self._direct = None if direct_url is None else Database(direct_url, timeout, secret=secret)
-        self._server: EmbeddedServer | None = None
-        self._running = AsyncExitStack()
+        self._embedded_server: EmbeddedServer | None = None  # set by `start`
+        self._embedded_stack = AsyncExitStack()
         self._admission = Admission(log, self._try_login if host is None else None)
-        self._has_replicated = False
+        self._has_replicated = False  # a replication connection has worked, so a later refusal counts as an outage
         self.watch = ServerWatch()
-        self.watch.listeners.append(self._leave_former_primary)
-        self._sessions = WeakKeyDictionary[Session, str | None]()  # with the identity of their server
-        self._silence = SilenceCheck(LONG_STATEMENT, Supervisor())
+        self.watch.listeners.append(self._end_former_primary_sessions)
+        # The open sessions, with the identity of their server.
+        self._sessions = WeakKeyDictionary[Session, str | None]()
+        self._failover_checks = SilenceCheck(FAILOVER_CHECK_INTERVAL, Supervisor())
         self._abandoned = AbandonedSessions()
-        self._detects = pool_mode == "auto"
+        self._should_detect_pooler = pool_mode == "auto"  # only the first connection does that
         self.pooled = pool_mode == "transaction"
         """True behind a pooler of transactions. Known after the first connection."""
         self.needs_primary = False
@@ -91,7 +97,7 @@ class Database:
 
     @property
     def direct(self) -> Database:
-        """The way past the pooler, if there is one."""
+        """The `Database` that bypasses the pooler, or this one if there is no `direct_url`."""
         return self._direct or self
 
     @property
@@ -100,7 +106,7 @@ class Database:
         return self._admission.refusal
 
     def at(self, host: str) -> Database:
-        """Return another server with the same login."""
+        """Return a `Database` for another server with the same login."""
         return Database(self.direct._url, self._timeout, host, secret=self.direct._secret)
 
     async def start(self) -> None:
@@ -117,21 +123,21 @@ class Database:
             ) from error
         path = self._url.partition("://")[2].partition("?")[0]
         try:
-            self._server = await self._running.enter_async_context(embedded(Path(path)))
+            self._embedded_server = await self._embedded_stack.enter_async_context(embedded(Path(path)))
         except EmbeddedError as error:
             raise BrokerRefused(f"{redact(self._url)}: {error}") from error
 
     async def stop(self) -> None:
-        """Stop the embedded server if nobody else uses it. Raises `EmbeddedError`."""
+        """Stop the embedded server if no other process uses it. Raises `EmbeddedError`."""
         for database in {self, self.direct}:
-            await database._silence.close()
+            await database._failover_checks.close()
             await database._admission.close()
-        await self._running.aclose()
+        await self._embedded_stack.aclose()
 
     async def connect(self, purpose: str, settings: Mapping[str, str]) -> Session:
         """Open a session with these settings. `purpose` appears in errors and in the server's list of sessions. Raises
         `BrokerError`."""
-        if self._server is None:
+        if self._embedded_server is None:
             return await self._connect(purpose, settings)
         try:
             return await self._connect(purpose, settings)
@@ -141,7 +147,7 @@ class Database:
         from streamfw_postgres.embedded.connecting import EmbeddedError
 
         try:
-            self._server = await self._server.revive()
+            self._embedded_server = await self._embedded_server.revive()
         except EmbeddedError as error:
             raise BrokerUnavailable(f"Postgres: the embedded server does not start again: {error}") from error
         return await self._connect(purpose, settings)
@@ -151,13 +157,13 @@ class Database:
         session = await self.direct.connect(purpose, settings)
         if session.pooled:
             session.terminate()
-            raise _needs_session(purpose)
+            raise _needs_session_error(purpose)
         self._sessions[session] = self.direct.watch.identity  # the pooler's side may meet the new server first
         return session
 
-    def _leave_former_primary(self, is_another: bool) -> None:
+    def _end_former_primary_sessions(self, is_other: bool) -> None:
         """End the sessions of the server that another one has replaced."""
-        if not (is_another and self.needs_primary):
+        if not (is_other and self.needs_primary):
             return
         for session, identity in list(self._sessions.items()):
             if not is_other_server(identity, self.watch.identity) or session._transport.is_closing():
@@ -166,136 +172,151 @@ class Database:
                 self._sessions[session] = self.watch.identity
                 session.end_unless_moved(self._timeout)
             else:
-                session._transport.abort()  # the log's stream has taken its transport from asyncpg
+                session._transport.abort()  # a replication stream has taken its transport from asyncpg
 
-    async def _look_for_failover(self, still_waits: Callable[[], bool]) -> None:
+    async def _check_for_failover(self, still_waits: Callable[[], bool]) -> None:
         """Open a connection, so that `watch` learns which server has the address now."""
-        with suppress(BrokerError):  # the next look follows while the statement waits
+        with suppress(BrokerError):  # the next check follows while the statement waits
             (await self._connect("looking for a failover", {})).terminate()
 
     async def replicate(self, purpose: str, settings: Mapping[str, str]) -> asyncpg.Connection:
         """Open a replication connection to this database. It understands no ordinary queries of asyncpg. Raises
         `BrokerError`."""
         if self.direct.pooled:
-            raise _needs_session(purpose)
+            raise _needs_session_error(purpose)
         try:
-            connection = await self.direct._replication(purpose, settings)
+            connection = await self.direct._connect_for_replication(purpose, settings)
         except BrokerRefused as error:
             if self._has_replicated:
                 raise BrokerUnavailable(str(error)) from error.__cause__
             await self.direct._try_login()  # if all connections are refused, replication is not the reason
-            connection = await self.direct._replication(purpose, settings)
+            connection = await self.direct._connect_for_replication(purpose, settings)
         self._has_replicated = True
         self._sessions[connection] = self.direct.watch.identity
         return connection
 
-    async def _replication(self, purpose: str, settings: Mapping[str, str]) -> Session:
+    async def _connect_for_replication(self, purpose: str, settings: Mapping[str, str]) -> Session:
         try:
             startup = {"replication": "database", **settings}
-            return await self._on_any_host(purpose, partial(self._open, purpose, startup))
+            return await self._on_any_host(purpose, partial(self._log_in, purpose, startup))
         except asyncpg.TooManyConnectionsError as error:
             raise BrokerUnavailable(
                 f"Postgres: connecting ({purpose}): {error}: raise max_wal_senders, which standbys use too, or look in "
                 "pg_stat_replication for readers that are no longer needed"
             ) from error
         except DRIVER_ERRORS as error:
-            raise self._error(error, purpose) from error
+            raise self._to_broker_error(error, purpose) from error
 
     async def _connect(self, purpose: str, settings: Mapping[str, str]) -> Session:
         self._abandoned.before_connecting(purpose)
-        return await self._admission.connect(self._in_time(purpose, settings))
+        return await self._admission.connect(self._connect_to_any_host(purpose, settings))
 
-    async def _in_time(self, purpose: str, settings: Mapping[str, str]) -> Session:
+    async def _connect_to_any_host(self, purpose: str, settings: Mapping[str, str]) -> Session:
+        """Open a session on the first host that works, and turn the driver's errors into `BrokerError`."""
         try:
-            return await self._on_any_host(purpose, partial(self._session, purpose, settings))
+            return await self._on_any_host(purpose, partial(self._open_session, purpose, settings))
         except DRIVER_ERRORS as error:
-            raise self._error(error, purpose) from error
+            raise self._to_broker_error(error, purpose) from error
         except ValueError as error:  # an error of asyncpg about a parameter may contain parts of the URL
             raise BrokerRefused(f"Postgres: connecting ({purpose}): the URL is malformed") from error
 
-    async def _on_any_host(self, purpose: str, attempt: Callable[[Place], Awaitable[Session]]) -> Session:
-        if self._server is None:
-            return await self._login.hosts.first(f"connecting ({purpose})", attempt, self._place)
+    async def _on_any_host(self, purpose: str, attempt: Callable[[HostArguments], Awaitable[Session]]) -> Session:
+        """Run `attempt` for one host after the other, or once for the embedded server, each time with the timeout."""
+        if self._embedded_server is None:
+            return await self._login.hosts.try_each(f"connecting ({purpose})", attempt, self._fixed_host)
         async with asyncio.timeout(self._timeout):
             return await attempt({})
 
-    def _error(self, error: BaseException, purpose: str) -> BrokerError:
+    def _to_broker_error(self, error: BaseException, purpose: str) -> BrokerError:
         if isinstance(error, TimeoutError):
             return BrokerUnavailable(f"Postgres: connecting ({purpose}): no answer for {self._timeout:g} s")
-        known = translated(error, f"connecting ({purpose})")
-        return BrokerRefused(str(known)) if refuses_login(error) else known
+        broker_error = translate_error(error, f"connecting ({purpose})")
+        return BrokerRefused(str(broker_error)) if refuses_login(error) else broker_error
 
     async def _try_login(self) -> None:
         (await self._connect("trying the login", {})).terminate()
 
-    async def _session(self, purpose: str, settings: Mapping[str, str], place: Place) -> Session:
-        pooled = partial(self._open, purpose, {}, place, connection_class=PoolerSession, statement_cache_size=0)
+    async def _open_session(self, purpose: str, settings: Mapping[str, str], host_arguments: HostArguments) -> Session:
+        """Connect to one host, detect a pooler, check the server, and apply `settings`."""
+        open_pooled = partial(
+            self._log_in, purpose, {}, host_arguments, connection_class=PoolerSession, statement_cache_size=0
+        )
         # There are few different statements, and they live as long as their connection.
-        plain = partial(self._open, purpose, {}, place, connection_class=Session, max_cached_statement_lifetime=0)
-        session = await (pooled if self.pooled else plain)()
+        open_plain = partial(
+            self._log_in, purpose, {}, host_arguments, connection_class=Session, max_cached_statement_lifetime=0
+        )
+        session = await (open_pooled if self.pooled else open_plain)()
         try:
             if (major := session.get_server_version().major) < 14:
                 raise BrokerRefused(
                     f"Postgres: the server has version {major}, and streamfw needs 14 or later: upgrade the server"
                 )
-            if self._detects and await shares_processes(session, pooled):
+            if self._should_detect_pooler and await detect_transaction_pooler(session, open_pooled):
                 self.pooled = True
-            self._detects = False
+            self._should_detect_pooler = False
             if self.pooled and not session.pooled:
                 session.terminate()
-                session = await pooled()
+                session = await open_pooled()
             await self._refuse_standby(session, purpose)
             if not session.pooled:
-                await open_session(session, settings)
+                await initialize_session(session, settings)
                 await self._abandoned.admit(session, purpose)  # a pooler limits the processes by itself
             elif settings:
-                await configure(session, settings)
+                await apply_settings(session, settings)
             await self._watch_server(session)
             if settings and self.needs_primary:  # the pool of handlers watches its own sessions
-                self._silence.add(session, self._look_for_failover)
-                session.add_termination_listener(lambda _: self._silence.remove(session))
+                self._failover_checks.add(session, self._check_for_failover)
+                session.add_termination_listener(lambda _: self._failover_checks.remove(session))
         except BaseException:
             session.terminate()
             raise
         return session
 
     async def _watch_server(self, session: Session) -> None:
-        identity = await identity_of(session)
+        """Record which server a new session has reached, so that a failover is noticed."""
+        identity = await read_identity(session)
         if identity is not None and type(session) is PoolerSession:
-            session.expect_server(identity, self.watch.reached)
-        self.watch.connected(session, identity)
+            session.expect_server(identity, self.watch.record_server)
+        self.watch.record_connection(session, identity)
         self._sessions[session] = identity
 
     async def _refuse_standby(self, session: Session, purpose: str) -> None:
-        """During a failover, an endpoint may lead to a standby. A session would stay there."""
+        """Raise `BrokerUnavailable` if the session has reached a standby although a primary is needed.
+
+        During a failover, an endpoint may lead to a standby. A session would stay there.
+        """
         if getattr(session.get_settings(), "in_hot_standby", "on") == "off":
-            self.needs_primary = not self._place
+            self.needs_primary = not self._fixed_host
         elif self.needs_primary and await session.execute("select where pg_catalog.pg_is_in_recovery()") == "SELECT 1":
             raise BrokerUnavailable(f"Postgres: connecting ({purpose}): the address leads to a read-only standby")
 
-    async def _open(self, purpose: str, startup: Mapping[str, str], place: Place, **options: Any) -> Session:
+    async def _log_in(
+        self, purpose: str, startup: Mapping[str, str], host_arguments: HostArguments, **options: Any
+    ) -> Session:
+        """Connect to one host, with `startup` as the settings of the startup message."""
         ASYNCPG.require()
         name = f"streamfw {purpose}".encode()[:63].decode("utf-8", "ignore")
         options["server_settings"] = {"application_name": name, **startup}
-        if self._server is None:
-            return cast(Session, await self._login.connect(**place, **options))
-        return cast(Session, await asyncpg.connect(**self._server.connect_arguments(), **options))
+        if self._embedded_server is None:
+            return cast(Session, await self._login.connect(**host_arguments, **options))
+        return cast(Session, await asyncpg.connect(**self._embedded_server.connect_arguments(), **options))
 
 
 def _has_own_login(direct_url: str, url: str) -> bool:
     """Return whether `direct_url` names another user, with a password."""
-    user, password = _login_in(direct_url)
-    return bool(password) and user != _login_in(url)[0]
+    user, password = _credentials_in(direct_url)
+    return bool(password) and user != _credentials_in(url)[0]
 
 
-def _login_in(url: str) -> tuple[str | None, str | None]:
-    place, _, query = url.partition("://")[2].partition("?")
-    user, _, password = place.partition("/")[0].rpartition("@")[0].partition(":")
-    given = dict(parse_qsl(query))
-    return user or given.get("user"), password or given.get("password")
+def _credentials_in(url: str) -> tuple[str | None, str | None]:
+    """Return the user and the password of a URL, from its authority or its query."""
+    location, _, query = url.partition("://")[2].partition("?")
+    user, _, password = location.partition("/")[0].rpartition("@")[0].partition(":")
+    parameters = dict(parse_qsl(query))
+    return user or parameters.get("user"), password or parameters.get("password")
 
 
-def _needs_session(purpose: str) -> BrokerRefused:
+def _needs_session_error(purpose: str) -> BrokerRefused:
     return BrokerRefused(
         f"Postgres: {purpose} needs a session, and the pooler gives each transaction another server process: set "
         "direct_url to the server itself"

@@ -6,30 +6,33 @@ import asyncio
 import time
 from collections.abc import Callable
 
-_LATE = 0.25  # seconds by which a timer is late only if the loop was blocked, or the process suspended
-_EXTENSIONS = 3
+_LATE_SECONDS = 0.25  # seconds by which a timer is late only if the loop was blocked, or the process suspended
+_MAX_EXTENSIONS = 3
 
 
 class Deadline:
-    """Calls `expired` after `seconds`. If the loop was blocked then, the answer may wait in the socket, so the time
-    begins again, a few times at most."""
+    """Calls `on_expired` after `seconds`.
 
-    __slots__ = ("_expired", "_seconds", "_timer")
+    If the event loop was blocked at that moment, the reply may be waiting in the socket. So the time starts again, a
+    few times at most.
+    """
 
-    def __init__(self, seconds: float, expired: Callable[[], None]) -> None:
+    __slots__ = ("_on_expired", "_seconds", "_timer")
+
+    def __init__(self, seconds: float, on_expired: Callable[[], None]) -> None:
         self._seconds = seconds
-        self._expired = expired
-        self._start(_EXTENSIONS)
+        self._on_expired = on_expired
+        self._start(_MAX_EXTENSIONS)
 
-    def _start(self, extensions: int) -> None:
-        due = time.monotonic() + self._seconds
-        self._timer = asyncio.get_running_loop().call_later(self._seconds, self._fire, due, extensions)
+    def _start(self, extensions_left: int) -> None:
+        due_at = time.monotonic() + self._seconds
+        self._timer = asyncio.get_running_loop().call_later(self._seconds, self._fire, due_at, extensions_left)
 
-    def _fire(self, due: float, extensions: int) -> None:
-        if extensions and time.monotonic() > due + _LATE:
-            self._start(extensions - 1)
+    def _fire(self, due_at: float, extensions_left: int) -> None:
+        if extensions_left and time.monotonic() > due_at + _LATE_SECONDS:
+            self._start(extensions_left - 1)
         else:
-            self._expired()
+            self._on_expired()
 
     def cancel(self) -> None:
         """Stop the timer."""

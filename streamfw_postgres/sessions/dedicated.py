@@ -1,13 +1,13 @@
 """A connection for one purpose, which reconnects by itself.
 
 It connects when it is first used, and once more within a call if it was lost. An interrupted statement is never
-repeated here, because nobody knows whether it took effect, and only the caller can decide what to do.
+repeated here, because it is unknown whether it took effect, and only the caller can decide what to do.
 
 Every statement has a time limit. The server's own limits (``lock_timeout``, ``statement_timeout``) are slightly
-shorter, so a locked table costs no connection. If the server does not answer at all, the connection is closed.
+shorter, so a locked table costs no connection. If the server does not reply at all, the connection is closed.
 Cancelling the statement would need another connection to a server that may be unreachable.
 
-A cancellation can come between a ``begin`` and its answer. The transaction would then stay open, and nothing that later
+A cancellation can come between a ``begin`` and its reply. The transaction would then stay open, and nothing that later
 calls write would commit. So a cancelled call closes the connection, unless the call was a single statement.
 """
 
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import asyncpg
 
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
-from streamfw_postgres.errors import DRIVER_ERRORS, breaks_connection, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, may_have_broken_connection, translate_error
 
 from .deadline import Deadline
 from .settings import Session, own_settings
@@ -36,26 +36,33 @@ class Cut(BrokerUnavailable):
     """The connection was lost during a statement, which may have taken effect."""
 
 
-async def _closed_if_cancelled(work: Callable[[asyncpg.Connection], Awaitable[T]], connection: asyncpg.Connection) -> T:
+async def _terminate_if_cancelled(
+    work: Callable[[asyncpg.Connection], Awaitable[T]], connection: asyncpg.Connection
+) -> T:
     try:
         return await work(connection)
     except asyncio.CancelledError:
-        with suppress(asyncpg.InterfaceError):  # a pool has taken its lost connection back
+        with suppress(asyncpg.InterfaceError):  # a pool has reclaimed its lost connection
             connection.terminate()
         raise
 
 
 class DedicatedConnection:
-    """One connection, with one statement at a time. `statements` counts them."""
+    """One connection, with one statement at a time.
+
+    - `name`: its purpose, for errors and the server's list of sessions.
+    - `timeout`: seconds for each call.
+    - `session`: further settings of the session.
+    """
 
     __slots__ = (
-        "_closed",
         "_connect",
         "_connection",
-        "_expired",
+        "_has_timed_out",
+        "_is_closed",
         "_lock",
         "_name",
-        "_session",
+        "_session_settings",
         "_timeout",
         "pid",
         "refused",
@@ -63,17 +70,17 @@ class DedicatedConnection:
     )
 
     def __init__(self, name: str, connect: Connector, timeout: float, session: dict[str, str] | None = None) -> None:
-        self._session = {**own_settings(timeout), **(session or {})}
+        self._session_settings = {**own_settings(timeout), **(session or {})}
         self._name = name
         self._connect = connect
         self._timeout = timeout
-        self._connection: Session | None = None
+        self._connection: Session | None = None  # None until the first call, and after `close`
         self._lock = asyncio.Lock()
-        self._closed = False
-        self._expired = False
-        self.pid = 0
+        self._is_closed = False
+        self._has_timed_out = False  # the deadline has terminated the connection
+        self.pid = 0  # of the session's server process
         self.refused: dict[str, float] = {}  # see `fetch_facts`
-        self.statements = 0
+        self.statements = 0  # counts the calls
 
     @property
     def busy(self) -> bool:
@@ -82,19 +89,19 @@ class DedicatedConnection:
 
     async def fetch(self, sql: str, *args: Any, timeout: float | None = None) -> list[asyncpg.Record]:
         """Return the rows of a statement. Raises `BrokerError`, with asyncpg's error as its cause."""
-        return await self._call(lambda c: c.fetch(sql, *args), timeout)
+        return await self._call(lambda connection: connection.fetch(sql, *args), timeout)
 
     async def row(self, sql: str, *args: Any, timeout: float | None = None) -> asyncpg.Record:
         """Return the only row of a statement that always has one."""
-        return (await self._call(lambda c: c.fetch(sql, *args), timeout))[0]
+        return (await self._call(lambda connection: connection.fetch(sql, *args), timeout))[0]
 
     async def value(self, sql: str, *args: Any, timeout: float | None = None) -> Any:
         """Return the first column of the first row."""
-        return await self._call(lambda c: c.fetchval(sql, *args), timeout)
+        return await self._call(lambda connection: connection.fetchval(sql, *args), timeout)
 
     async def count(self, sql: str, *args: Any, timeout: float | None = None) -> int:
         """Return how many rows a statement has changed, from its command tag (``DELETE 200``)."""
-        status: str = await self._call(lambda c: c.execute(sql, *args), timeout)
+        status: str = await self._call(lambda connection: connection.execute(sql, *args), timeout)
         return int(status.rpartition(" ")[2])
 
     async def run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None) -> T:
@@ -128,59 +135,65 @@ class DedicatedConnection:
             await connection.execute("commit")
             return result
 
-        return await self._call(partial(_closed_if_cancelled, in_transaction), timeout)
+        return await self._call(partial(_terminate_if_cancelled, in_transaction), timeout)
 
     def _run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> Awaitable[T]:
-        return self._call(partial(_closed_if_cancelled, work), timeout)
+        """Run `work`, and terminate the connection if that is cancelled."""
+        return self._call(partial(_terminate_if_cancelled, work), timeout)
 
-    def serve(self, term: float) -> None:
-        """Note that this role renews leases with this term; see `SharedConnection.serve`."""
+    def register_lease(self, term: float) -> None:
+        """Record that this connection renews leases of `term` seconds.
+
+        Only `SharedConnection.register_lease` acts on that.
+        """
 
     async def connect(self) -> None:
         """Connect if necessary. Raises `BrokerError`."""
         async with self._lock:
-            await self._connected()
+            await self._ensure_connected()
 
     async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+        """Run `work` alone on the connection, within the time limit. Turn the driver's errors into `BrokerError`."""
         async with self._lock:
             connection = self._connection
             if connection is None or connection.is_closed():
-                connection = await self._connected()
+                connection = await self._ensure_connected()
             timer = Deadline(timeout or self._timeout, partial(self._expire, connection))
             self.statements += 1
             try:
                 return await work(connection)
             except DRIVER_ERRORS as error:
-                raise self._error(error, timeout) from error
+                raise self._to_broker_error(error, timeout) from error
             finally:
                 timer.cancel()
 
-    def _error(self, error: BaseException, timeout: float | None) -> BrokerError:
-        if self._closed:
+    def _to_broker_error(self, error: BaseException, timeout: float | None) -> BrokerError:
+        """Return the error to raise for one of the driver. It is `Cut` if the statement may have taken effect."""
+        if self._is_closed:
             return BrokerClosed("the connection to Postgres was closed")
-        if self._expired:
-            self._expired = False
+        if self._has_timed_out:
+            self._has_timed_out = False
             return Cut(f"Postgres: {self._name}: no answer for {timeout or self._timeout:g} s")
         if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
             self.terminate()  # the address may lead to the primary by now
-        known = translated(error, self._name)
-        return Cut(str(known)) if known.transient and breaks_connection(error) else known
+        broker_error = translate_error(error, self._name)
+        return Cut(str(broker_error)) if broker_error.transient and may_have_broken_connection(error) else broker_error
 
     def _expire(self, connection: asyncpg.Connection) -> None:
-        self._expired = True
+        self._has_timed_out = True
         connection.terminate()
 
-    async def _connected(self) -> Session:
+    async def _ensure_connected(self) -> Session:
         self._check_open()
         if self._connection is None or self._connection.is_closed():
-            self._expired = False
-            self._connection = await self._connect(self._name, self._session)
+            self._has_timed_out = False
+            self._connection = await self._connect(self._name, self._session_settings)
             self.pid = self._connection.get_server_pid()
             self._check_open()  # it may have been closed meanwhile
         return self._connection
 
     def _check_open(self) -> None:
-        if self._closed:
+        if self._is_closed:
             self.terminate()
             raise BrokerClosed("the connection to Postgres was closed")
 
@@ -191,7 +204,7 @@ class DedicatedConnection:
 
     async def close(self, seconds: float = 2.0) -> None:
         """Close the connection for good. Waits at most `seconds` for the server, and never raises."""
-        self._closed = True
+        self._is_closed = True
         connection = self._connection
         self._connection = None
         if connection is None or connection.is_closed():
@@ -211,16 +224,16 @@ class PinnedConnection(DedicatedConnection):
     __slots__ = ()
 
     def __init__(self, name: str, session: Session, timeout: float) -> None:
-        async def lost(purpose: str, _: Mapping[str, str]) -> Session:
+        async def refuse_to_reconnect(purpose: str, _: Mapping[str, str]) -> Session:
             raise Cut(f"Postgres: {purpose}: the connection was lost")
 
-        super().__init__(name, lost, timeout)
+        super().__init__(name, refuse_to_reconnect, timeout)
         self._connection = session
 
     async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         try:
             return await super()._call(work, timeout)
-        except asyncpg.InterfaceError as error:  # a pool has taken its lost connection back
+        except asyncpg.InterfaceError as error:  # a pool has reclaimed its lost connection
             raise Cut(f"Postgres: {self._name}: the connection was lost") from error
 
     async def close(self, seconds: float = 2.0) -> None:

@@ -1,15 +1,16 @@
-"""Elects the process that answers notifications, by advisory locks on the listening session. No statement waits.
+"""Elects the process that reacts to notifications, by advisory locks on the listening session. No statement waits.
 
 Theory of operation
     The *leader* holds one lock, and its *successor* another. All candidates hold a shared lock, by which they know of
-    each other. Each looks at these locks once per poll, and when a process that joins, leaves or takes over *calls* on
-    a separate channel. The server releases the locks of a killed process, and ends a frozen one's session (`IDLE`).
+    each other. Each checks these locks once per poll, and when a process that joins, leaves or takes over *calls* on a
+    separate channel. The server releases the locks of a killed process, and ends a frozen one's session
+    (`IDLE_SESSION_SETTINGS`).
 
-    The successor takes over after about `TERM` seconds, or when the leader resigns. Terms differ in length, or periodic
-    traffic would always meet the same process. One that has led lately lets the others go first.
+    The successor takes over after about `LEADER_TERM` seconds, or when the leader resigns. Terms differ in length, or
+    periodic traffic would always meet the same process. One that has led lately lets the others go first.
 
     The server wakes every listening session of a database for each notification, whatever its channel. So under steady
-    traffic the successor listens only for calls, and the rest do not listen at all. They look less often, unless their
+    traffic the successor listens only for calls, and the rest do not listen at all. They check less often, unless their
     poll finds what the leader has left. A process with sources outside of the election always listens.
 
 The leader resigns when it stops, or fails more than a fifth of its messages. The successor claims too while the leader
@@ -30,33 +31,35 @@ from streamfw.brokerkit.leases.candidate import Candidate
 
 from .dedicated import DedicatedConnection
 
-IDLE = {"idle_session_timeout": "15s"}
-# Seconds.
-TERM = 10.0
-_LATELY = 120.0
-STEADY = 20  # notifications between two looks, from which a process listens less
-_DEAF = 30.0  # seconds until it listens to all again, in case the traffic has ended
-_SELDOM = 3  # polls between the looks of a process that does not listen
+IDLE_SESSION_SETTINGS = {"idle_session_timeout": "15s"}
+# Seconds for which a process leads, on average.
+LEADER_TERM = 10.0
+_LED_LATELY_SECONDS = 120.0  # for so long after its term, a former leader lets the others go first
+STEADY_NOTIFICATIONS = 20  # from so many between two checks, a process listens less
+_REDUCED_LISTENING_SECONDS = 30.0  # until it listens to all channels again, in case the traffic has ended
+_POLLS_PER_CHECK = 3  # for a process that does not listen
 
-# Locks with two keys, because the advisory form has those with one. A session's own locks do not hinder it.
-_LOOK = """select not pg_try_advisory_xact_lock_shared($1::int, $2::int),
+# Locks with two keys, because the advisory form has those with one. A session's own locks do not hinder it. For the
+# keys (a, b), the leader locks (a, b), the successor (~a, b), and all candidates share (a, ~b). This query returns
+# whether another process is the leader, the successor, or a candidate.
+_CHECK_LOCKS = """select not pg_try_advisory_xact_lock_shared($1::int, $2::int),
   not pg_try_advisory_xact_lock_shared(~$1::int, $2::int), not pg_try_advisory_xact_lock($1::int, ~$2::int)"""
 _JOIN = "select pg_advisory_unlock_all(), pg_advisory_lock_shared($1::int, ~$2::int), pg_notify($3, $4)"
 _LEAVE = "select pg_advisory_unlock_all(), pg_notify($1, $2)"
-_SUCCEED = "select where pg_try_advisory_lock(~$1::int, $2::int)"
-_LEAD = """select pg_notify($3, $4), case when $5 then pg_advisory_unlock(~$1::int, $2::int) end
+_BECOME_SUCCESSOR = "select where pg_try_advisory_lock(~$1::int, $2::int)"
+_BECOME_LEADER = """select pg_notify($3, $4), case when $5 then pg_advisory_unlock(~$1::int, $2::int) end
 where pg_try_advisory_lock($1::int, $2::int)"""
 
 
-def _keys(name: int) -> tuple[int, int]:
+def _lock_keys(election_id: int) -> tuple[int, int]:
     """Return the two keys for the locks of an election."""
-    return divmod(name, 2**31)
+    return divmod(election_id, 2**31)
 
 
 class LeaderElection:
     """Runs the election for one candidate. `channels`: those that it listens to, the one for calls first.
 
-    `needs_all`: returns whether sources outside of the election need notifications. `missed` is called when some may
+    `needs_all`: returns whether sources outside of the election need notifications. `on_missed` is called when some may
     have been missed.
     """
 
@@ -67,121 +70,136 @@ class LeaderElection:
         channels: tuple[str, ...],
         poll: float,
         needs_all: Callable[[], bool],
-        missed: Callable[[], None],
+        on_missed: Callable[[], None],
     ) -> None:
         self._connection = connection
         self._candidate = candidate
         self._poll = poll
         self._needs_all = needs_all
-        self._missed = missed
-        self._all = channels
-        self.channels = channels
+        self._on_missed = on_missed
+        self._all_channels = channels
+        self.channels = channels  # those that it listens to now
+        # The lock that this process holds, beside that of all candidates.
         self.place: Literal["leader", "successor"] | None = None
-        self._name: int | None = None  # of the election that the server knows us in
-        self._joined_at = 0.0
-        self._look_at = 0.0
-        self._successor_seen_at = 0.0
-        self._deaf_until = 0.0
-        self._term_ends = -math.inf
-        self._heard = 0
+        self._election_id: int | None = None  # None while this process has not joined on the server
+        self._joined_at = 0.0  # monotonic, like the other times
+        self._next_check_at = 0.0  # when the locks are checked again
+        self._successor_seen_at = 0.0  # when another process last was the successor
+        self._listens_less_until = 0.0  # set under steady traffic
+        self._term_ends_at = -math.inf  # the end of this process's current or last term as the leader
+        self._notification_count = 0  # since the last check, while it stands by
 
-    def heard(self, channel: str, payload: str, pid: int) -> None:
-        """Note a notification."""
-        if channel == self._all[0]:
-            if payload == str(self._name) and pid != self._connection.pid:
+    def on_notification(self, channel: str, payload: str, pid: int) -> None:
+        """Wake `step` for a call from another process. Count other notifications, and wake it if they are steady."""
+        if channel == self._all_channels[0]:
+            if payload == str(self._election_id) and pid != self._connection.pid:
                 self._candidate.changed.set()
-        elif self._candidate.stands_by:
-            self._heard += 1
-            if self._heard == STEADY and not self._needs_all():
+        elif self._candidate.is_standby:
+            self._notification_count += 1
+            if self._notification_count == STEADY_NOTIFICATIONS and not self._needs_all():
                 self._candidate.changed.set()
 
     async def step(self, seconds: float) -> None:
-        """Wait for a change or the next look, at most `seconds`, and act on it. Raises `BrokerError`."""
+        """Wait for a change or the next check, at most `seconds`, and act on it. Raises `BrokerError`."""
         candidate = self._candidate
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(seconds, self._look_at - time.monotonic() + 0.001)):
+            async with asyncio.timeout(min(seconds, self._next_check_at - time.monotonic() + 0.001)):
                 await candidate.changed.wait()
-        if not candidate.changed.is_set() and time.monotonic() < self._look_at:
+        if not candidate.changed.is_set() and time.monotonic() < self._next_check_at:
             return
         candidate.changed.clear()
-        if self._name is not None and self._joined_at < candidate.joins_at:
-            await self._connection.fetch(_LEAVE, self._all[0], str(self._name))
-            self._name = None
+        if self._election_id is not None and self._joined_at < candidate.joins_at:
+            await self._connection.fetch(_LEAVE, self._all_channels[0], str(self._election_id))
+            self._election_id = None
             self.place = None
-        if candidate.members and time.monotonic() >= candidate.joins_at:
-            await self._listen(has_successor=await self._look())
+        if candidate.sources and time.monotonic() >= candidate.joins_at:
+            await self._update_channels(has_successor=await self._check_locks())
         else:
-            self._look_at = candidate.joins_at if candidate.members else math.inf
-            await self._listen(has_successor=False)
+            self._next_check_at = candidate.joins_at if candidate.sources else math.inf
+            await self._update_channels(has_successor=False)
 
-    async def _look(self) -> bool:
-        """Join, give up or take a place. Return whether another process is the successor."""
+    async def _check_locks(self) -> bool:
+        """Join the election, and give up or take the place of leader or successor.
+
+        Return whether another process is the successor.
+        """
         candidate = self._candidate
         now = time.monotonic()
-        is_new = self._name is None
-        is_fit = now >= candidate.fit_at
-        if self._name is None:
-            self._name = candidate.name
+        is_new = self._election_id is None
+        is_fit = now >= candidate.eligible_at
+        if self._election_id is None:
+            self._election_id = candidate.name
             self._joined_at = now
             self._successor_seen_at = now
-        name = self._name
+        election_id = self._election_id
         if is_new or (self.place is not None and not is_fit):
-            await self._join_without_place(name)
+            await self._join_without_place(election_id)
 
-        has_leader, has_successor, has_others = await self._connection.row(_LOOK, *_keys(name))
+        has_leader, has_successor, has_others = await self._connection.row(_CHECK_LOCKS, *_lock_keys(election_id))
         if has_successor:
             self._successor_seen_at = now
-            if self.place == "leader" and now >= self._term_ends:
-                await self._join_without_place(name)
+            if self.place == "leader" and now >= self._term_ends_at:
+                await self._join_without_place(election_id)
         elif is_fit:
-            await self._move_up(name, has_leader, now)
-        candidate.seen(has_leader, has_others or has_leader or has_successor)
-        self._look_at = self._next_look(now)
+            await self._take_free_place(election_id, has_leader, now)
+        candidate.record_election(has_leader, has_others or has_leader or has_successor)
+        self._next_check_at = self._next_check_time(now)
         return bool(has_successor)
 
-    async def _join_without_place(self, name: int) -> None:
-        """Be in the election without a place, and call the others."""
-        await self._connection.fetch(_JOIN, *_keys(name), self._all[0], str(name))
+    async def _join_without_place(self, election_id: int) -> None:
+        """Be in the election as neither leader nor successor, and call the others."""
+        await self._connection.fetch(_JOIN, *_lock_keys(election_id), self._all_channels[0], str(election_id))
         self.place = None
 
-    async def _move_up(self, name: int, has_leader: bool, now: float) -> None:
+    async def _take_free_place(self, election_id: int, has_leader: bool, now: float) -> None:
         """Try to take the best free place, while no other process is the successor."""
         if self.place != "leader" and not has_leader:
-            if await self._connection.count(_LEAD, *_keys(name), self._all[0], str(name), self.place == "successor"):
+            if await self._connection.count(
+                _BECOME_LEADER,
+                *_lock_keys(election_id),
+                self._all_channels[0],
+                str(election_id),
+                self.place == "successor",
+            ):
                 self.place = "leader"
-                self._term_ends = now + TERM * random.uniform(0.5, 1.5)
+                self._term_ends_at = now + LEADER_TERM * random.uniform(0.5, 1.5)
         elif (
             self.place is None
-            and not self._lets_others_go(now)
-            and await self._connection.count(_SUCCEED, *_keys(name))
+            and not self._should_let_others_go_first(now)
+            and await self._connection.count(_BECOME_SUCCESSOR, *_lock_keys(election_id))
         ):
             self.place = "successor"
             self._candidate.changed.set()  # the leader may have left meanwhile
 
-    def _lets_others_go(self, now: float) -> bool:
-        has_led_lately = now < self._term_ends + _LATELY
-        all_have_looked = now >= self._successor_seen_at + (_SELDOM + 1) * self._poll
-        return has_led_lately and not all_have_looked
+    def _should_let_others_go_first(self, now: float) -> bool:
+        has_led_lately = now < self._term_ends_at + _LED_LATELY_SECONDS
+        all_have_checked = now >= self._successor_seen_at + (_POLLS_PER_CHECK + 1) * self._poll
+        return has_led_lately and not all_have_checked
 
-    def _next_look(self, now: float) -> float:
-        usual = now + self._poll * random.uniform(0.8, 0.95) * (1 if self.channels else _SELDOM)
+    def _next_check_time(self, now: float) -> float:
+        """Return when to check the locks again.
+
+        A leader waits for the end of its term, or for a call if it is alone.
+        """
+        after_poll = now + self._poll * random.uniform(0.8, 0.95) * (1 if self.channels else _POLLS_PER_CHECK)
         if self.place != "leader":
-            return usual
-        return max(usual, self._term_ends) if self._candidate.has_others else math.inf
+            return after_poll
+        return max(after_poll, self._term_ends_at) if self._candidate.has_others else math.inf
 
-    async def _listen(self, has_successor: bool) -> None:
-        heard = self._heard
-        self._heard = 0
-        wanted = self._all
-        if heard >= STEADY and self.channels == self._all:
-            self._deaf_until = time.monotonic() + _DEAF
-        if self._candidate.stands_by and time.monotonic() < self._deaf_until and not self._needs_all():
-            wanted = self._all[:1] if self.place or (self.channels and not has_successor) else ()
+    async def _update_channels(self, has_successor: bool) -> None:
+        """Listen to all channels, only to calls, or to none, depending on the traffic and on this process's `place`."""
+        notification_count = self._notification_count
+        self._notification_count = 0
+        wanted = self._all_channels
+        if notification_count >= STEADY_NOTIFICATIONS and self.channels == self._all_channels:
+            self._listens_less_until = time.monotonic() + _REDUCED_LISTENING_SECONDS
+        if self._candidate.is_standby and time.monotonic() < self._listens_less_until and not self._needs_all():
+            wanted = self._all_channels[:1] if self.place or (self.channels and not has_successor) else ()
         if wanted != self.channels:
-            script = "unlisten *;" + "".join(f"listen {one};" for one in wanted)
+            script = "unlisten *;" + "".join(f"listen {channel};" for channel in wanted)
             await self._connection.run(lambda session: session.execute(script))
             if len(wanted) > len(self.channels):
                 self._candidate.changed.set()  # for a call that it has missed
             self.channels = wanted
-            if wanted == self._all:
-                self._missed()
+            if wanted == self._all_channels:
+                self._on_missed()

@@ -1,6 +1,6 @@
 """Tries the hosts of a URL in turn, each with the whole time limit, as libpq does.
 
-asyncpg has one limit for all hosts, so it never gets past a host that does not answer.
+asyncpg has one limit for all hosts, so it never gets past a host that does not reply.
 """
 
 from __future__ import annotations
@@ -12,26 +12,28 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import asyncpg
 
-from streamfw.brokerkit.hosts import Host, best_first, trying
+from streamfw.brokerkit.hosts import Host, healthy_first, record_attempt
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw_postgres.errors import DRIVER_ERRORS, said, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, describe_error, translate_error
 from streamfw_postgres.private import ASYNCPG
 
 T = TypeVar("T")
-Place: TypeAlias = Mapping[str, object]
+HostArguments: TypeAlias = Mapping[str, object]
 """The arguments of `asyncpg.connect` that choose one host."""
 _Address: TypeAlias = str | tuple[str, int]
-_private: Final[Any] = asyncpg
-_DEFAULTS: Final = {name: one.default for name, one in inspect.signature(asyncpg.connect).parameters.items()}
-_OF_ONE_HOST: Final = (OSError, asyncpg.CannotConnectNowError, asyncpg.ConnectionDoesNotExistError)
+_asyncpg_internals: Final[Any] = asyncpg
+_CONNECT_DEFAULTS: Final = {
+    name: parameter.default for name, parameter in inspect.signature(asyncpg.connect).parameters.items()
+}
+_SINGLE_HOST_ERRORS: Final = (OSError, asyncpg.CannotConnectNowError, asyncpg.ConnectionDoesNotExistError)
 
 
-def parsed(**arguments: object) -> tuple[list[_Address], Any, Any]:
+def parse_connect_arguments(**arguments: object) -> tuple[list[_Address], Any, Any]:
     """Return the addresses, parameters and configuration that `asyncpg.connect` would use."""
     ASYNCPG.require()
-    parse = _private.connect_utils._parse_connect_arguments
-    given = _DEFAULTS | arguments
-    addresses, parameters, config = parse(**{name: given[name] for name in inspect.signature(parse).parameters})
+    parse = _asyncpg_internals.connect_utils._parse_connect_arguments
+    with_defaults = _CONNECT_DEFAULTS | arguments
+    addresses, parameters, config = parse(**{name: with_defaults[name] for name in inspect.signature(parse).parameters})
     return addresses, parameters, config
 
 
@@ -41,59 +43,72 @@ class Hosts:
     def __init__(self, dsn: str, timeout: float) -> None:
         self._dsn = dsn
         self._timeout = timeout
-        self._primary: Host | None = None
+        self._primary: Host | None = None  # the last host that has worked
 
-    async def first(self, doing: str, attempt: Callable[[Place], Awaitable[T]], fixed: Place) -> T:
-        """Return the first result of `attempt`. `fixed` overrides the URL. Raises `BrokerUnavailable` with the fault of
-        each host, or an error of `attempt` that is no outage."""
-        listed, parameters, _ = parsed(dsn=self._dsn, ssl=False, direct_tls=False, **fixed)
-        addresses = list(map(_host, listed))
-        wanted = parameters.target_session_attrs.value
-        if wanted in ("primary", "read-write"):
-            addresses = best_first(sorted(addresses, key=lambda address: address != self._primary))
-        tries = [(address, "standby" if wanted == "prefer-standby" else wanted) for address in addresses]
+    async def try_each(self, purpose: str, attempt: Callable[[HostArguments], Awaitable[T]], fixed: HostArguments) -> T:
+        """Call `attempt` for one host after the other, and return its first result. `fixed` overrides the URL.
+
+        Raises `BrokerUnavailable` with the fault of each host, or an error of `attempt` that is no outage.
+        """
+        parsed_addresses, parameters, _ = parse_connect_arguments(dsn=self._dsn, ssl=False, direct_tls=False, **fixed)
+        addresses = list(map(_to_host, parsed_addresses))
+        wanted_attrs = parameters.target_session_attrs.value
+        if wanted_attrs in ("primary", "read-write"):
+            addresses = healthy_first(sorted(addresses, key=lambda address: address != self._primary))
+        tries = [(address, "standby" if wanted_attrs == "prefer-standby" else wanted_attrs) for address in addresses]
         faults: dict[Host, str] = {}
         failure: Exception | None = None
         while tries:
-            address, role = tries.pop(0)
+            address, attrs = tries.pop(0)
             host, port = address
             # A line of the password file serves all hosts, if it names any of them.
-            place = {"host": host, "port": port, "target_session_attrs": role, "password": parameters.password}
+            host_arguments = {
+                "host": host,
+                "port": port,
+                "target_session_attrs": attrs,
+                "password": parameters.password,
+            }
             try:
-                with trying(address):
+                with record_attempt(address):
                     async with asyncio.timeout(self._timeout):
-                        result = await attempt(place)
+                        result = await attempt(host_arguments)
             except asyncpg.TargetServerAttributeNotMatched:
-                faults[address] = f"does not match target_session_attrs={role}"
-                if wanted == "prefer-standby":
+                faults[address] = f"does not match target_session_attrs={attrs}"
+                if wanted_attrs == "prefer-standby":
                     tries.append((address, "any"))
             except (BrokerError, *DRIVER_ERRORS) as error:
                 if not _concerns_one_host(error):
                     raise
                 failure = error
-                is_silent = isinstance(error, TimeoutError)
-                faults[address] = f"no answer for {self._timeout:g} s" if is_silent else said(error)
+                has_timed_out = isinstance(error, TimeoutError)
+                faults[address] = f"no answer for {self._timeout:g} s" if has_timed_out else describe_error(error)
             else:
                 self._primary = address
                 return result
-        if failure is not None and (isinstance(failure, BrokerError) or not translated(failure, doing).transient):
+        if failure is not None and (
+            isinstance(failure, BrokerError) or not translate_error(failure, purpose).transient
+        ):
             raise failure
-        text = "; ".join(f"{_name(address)}: {fault}" for address, fault in faults.items())
-        raise BrokerUnavailable(f"Postgres: {doing}: {text}") from failure
+        text = "; ".join(f"{_format_host(address)}: {fault}" for address, fault in faults.items())
+        raise BrokerUnavailable(f"Postgres: {purpose}: {text}") from failure
 
 
 def _concerns_one_host(error: Exception) -> bool:
-    """`Login` explains some errors of TLS, and keeps them as the cause."""
-    return isinstance(error.__cause__ if isinstance(error, BrokerError) else error, _OF_ONE_HOST)
+    """Return whether another host may work after this error.
+
+    `Login` explains some errors of TLS with a `BrokerError`, and keeps them as its cause.
+    """
+    return isinstance(error.__cause__ if isinstance(error, BrokerError) else error, _SINGLE_HOST_ERRORS)
 
 
-def _host(address: _Address) -> Host:
+def _to_host(address: _Address) -> Host:
+    """Return host and port. For the path of a Unix socket, the host is its folder."""
     if not isinstance(address, str):
         return address
     folder, _, port = address.rpartition("/.s.PGSQL.")
     return folder, int(port)
 
 
-def _name(address: Host) -> str:
+def _format_host(address: Host) -> str:
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -22,26 +22,31 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .hosts import Hosts
 
-BINDINGS: Final = ("disable", "prefer", "require")
-KEEPALIVES: Final = {
+CHANNEL_BINDING_MODES: Final = ("disable", "prefer", "require")
+KEEPALIVE_OPTIONS: Final = {
     "keepalives": (socket.SOL_SOCKET, "SO_KEEPALIVE"),
     "keepalives_idle": (socket.IPPROTO_TCP, IDLE_OPTION),
     "keepalives_interval": (socket.IPPROTO_TCP, "TCP_KEEPINTVL"),
     "keepalives_count": (socket.IPPROTO_TCP, "TCP_KEEPCNT"),
     "tcp_user_timeout": (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT"),
 }
-_FILES: Final = ("sslrootcert", "sslcrl", "sslcert", "sslkey")
+_TLS_FILE_PARAMETERS: Final = ("sslrootcert", "sslcrl", "sslcert", "sslkey")
 _FILE_ERRORS: Final = (FileNotFoundError, PermissionError, IsADirectoryError, NotADirectoryError, ssl.SSLError)
-_VERSIONS: Final = {"ssl_min_protocol_version": "minimum_version", "ssl_max_protocol_version": "maximum_version"}
+_TLS_VERSION_ATTRIBUTES: Final = {
+    "ssl_min_protocol_version": "minimum_version",
+    "ssl_max_protocol_version": "maximum_version",
+}
 
 
 class Login:
     """Connects to the server of `url`. A `secret` replaces its password, and has `timeout` seconds to be read."""
 
     def __init__(self, url: str, secret: Secret | None = None, timeout: float = 10.0) -> None:
-        place, _, query = url.partition("?")
-        kept = [part for part in query.split("&") if part.partition("=")[0] not in ("channel_binding", *KEEPALIVES)]
-        self._dsn = f"{place}?{'&'.join(kept)}"
+        location, _, query = url.partition("?")
+        for_asyncpg = [
+            part for part in query.split("&") if part.partition("=")[0] not in ("channel_binding", *KEEPALIVE_OPTIONS)
+        ]
+        self._dsn = f"{location}?{'&'.join(for_asyncpg)}"
         self._query = dict(parse_qsl(query))
         self._secret = secret
         self._timeout = timeout
@@ -51,16 +56,16 @@ class Login:
     async def connect(self, **arguments: Any) -> Any:
         """Return a connection, for these further arguments of `asyncpg.connect`. Raises `BrokerError` beside the
         errors of that function. A fault of TLS files or of channel binding is terminal only at the first login."""
-        given = self.parameters()
+        parameters = self.parameters()
         arguments["dsn"] = self._dsn
         arguments["timeout"] = None  # `hosts` limits the time
         if self._secret:
             # Ends before the caller's limit, so that the error can name the function.
             arguments["password"] = await self._secret.read(0.9 * self._timeout)
         try:
-            connection = await _connected(given, arguments)
+            connection = await _connect(parameters, arguments)
         except (*_FILE_ERRORS, asyncpg.ConnectionDoesNotExistError) as error:
-            mistake = _file_mistake(given) if isinstance(error, _FILE_ERRORS) else None  # the error names no file
+            mistake = _file_mistake(parameters) if isinstance(error, _FILE_ERRORS) else None  # the error names no file
             if alert := certificate_alert(error):
                 mistake = f"{alert}; check sslcert and sslkey"
             if mistake is None:
@@ -70,29 +75,32 @@ class Login:
             if self._has_worked:
                 raise BrokerUnavailable(str(error)) from error
             raise
-        _keep_alive(connection, given)
+        _set_keepalive_options(connection, parameters)
         self._has_worked = True
         return connection
 
     def parameters(self) -> dict[str, str]:
         """Return the parameters in libpq's order: the URL overrides its service, and that overrides the environment."""
-        names = ("sslmode", "channel_binding", *_FILES, *_VERSIONS)
-        found = {name: value for name in names if (value := os.environ.get(f"PG{name.replace('_', '').upper()}"))}
+        names = ("sslmode", "channel_binding", *_TLS_FILE_PARAMETERS, *_TLS_VERSION_ATTRIBUTES)
+        from_defaults = {
+            name: value for name in names if (value := os.environ.get(f"PG{name.replace('_', '').upper()}"))
+        }
         if service := self._query.get("service"):
             services = configparser.ConfigParser(interpolation=None)
             services.read(os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf"))
-            found.update(services[service] if services.has_section(service) else {})
-        return found | self._query
+            from_defaults.update(services[service] if services.has_section(service) else {})
+        return from_defaults | self._query
 
 
-async def _connected(given: Mapping[str, str], arguments: dict[str, Any]) -> Any:
-    if given.get("sslrootcert") == "system":
-        if given.get("sslmode") == "disable":
+async def _connect(parameters: Mapping[str, str], arguments: dict[str, Any]) -> Any:
+    """Call `asyncpg.connect`, or its replacement for channel binding. `parameters` are those of libpq."""
+    if parameters.get("sslrootcert") == "system":
+        if parameters.get("sslmode") == "disable":
             raise BrokerRefused("Postgres: sslrootcert=system needs TLS; remove it, or sslmode=disable")
-        arguments["ssl"] = await asyncio.to_thread(_trusting_the_system, given)  # it parses over 100 certificates
-    binding = given.get("channel_binding", "prefer")
-    if binding not in BINDINGS:
-        raise BrokerRefused(f"Postgres: channel_binding={binding!r}: write one of {', '.join(BINDINGS)}")
+        arguments["ssl"] = await asyncio.to_thread(_system_tls_context, parameters)  # it parses over 100 certificates
+    binding = parameters.get("channel_binding", "prefer")
+    if binding not in CHANNEL_BINDING_MODES:
+        raise BrokerRefused(f"Postgres: channel_binding={binding!r}: write one of {', '.join(CHANNEL_BINDING_MODES)}")
     if binding != "require":
         return await asyncpg.connect(**arguments)
     try:
@@ -102,59 +110,68 @@ async def _connected(given: Mapping[str, str], arguments: dict[str, Any]) -> Any
     return await connect_bound(**arguments)
 
 
-def _trusting_the_system(given: Mapping[str, str]) -> ssl.SSLContext:
-    """The host name is verified whatever sslmode says, because a public authority signs for any owner of a domain."""
+def _system_tls_context(parameters: Mapping[str, str]) -> ssl.SSLContext:
+    """Return a TLS context that trusts the system's certificates.
+
+    The host name is verified whatever sslmode says, because a public authority signs for any owner of a domain.
+    """
     context = ssl.create_default_context()
     context.set_alpn_protocols(["postgresql"])
     for name in ("sslcrl", "sslcert"):
-        if name in given:
-            _load(context, name, given)
-    for name, attribute in _VERSIONS.items():
-        if name in given:
-            version = ssl.TLSVersion.__members__.get(given[name].replace(".", "_"))
+        if name in parameters:
+            _load_tls_file(context, name, parameters)
+    for name, attribute in _TLS_VERSION_ATTRIBUTES.items():
+        if name in parameters:
+            version = ssl.TLSVersion.__members__.get(parameters[name].replace(".", "_"))
             if version is None:
-                raise BrokerRefused(f"Postgres: {name}={given[name]!r}: write TLSv1.2 or TLSv1.3")
+                raise BrokerRefused(f"Postgres: {name}={parameters[name]!r}: write TLSv1.2 or TLSv1.3")
             setattr(context, attribute, version)
     return context
 
 
-def _load(context: ssl.SSLContext, name: str, given: Mapping[str, str]) -> None:
+def _load_tls_file(context: ssl.SSLContext, name: str, parameters: Mapping[str, str]) -> None:
     if name == "sslcert":
-        context.load_cert_chain(given[name], given.get("sslkey"), password=lambda: given.get("sslpassword", ""))
+        context.load_cert_chain(
+            parameters[name], parameters.get("sslkey"), password=lambda: parameters.get("sslpassword", "")
+        )
     elif name != "sslkey":
-        context.load_verify_locations(given[name])
+        context.load_verify_locations(parameters[name])
     if name == "sslcrl":
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
 
 
-def _file_mistake(given: Mapping[str, str]) -> str | None:
-    for name in reversed(_FILES):  # the key before the certificate that loads it
-        path = given.get(name)
+def _file_mistake(parameters: Mapping[str, str]) -> str | None:
+    """Try to load each TLS file, and return what is wrong with the first that fails, or None."""
+    for name in reversed(_TLS_FILE_PARAMETERS):  # the key before the certificate that loads it
+        path = parameters.get(name)
         if path is None or (name, path) == ("sslrootcert", "system"):
             continue
         try:
             with open(path, "rb"):
-                _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), name, given)
+                _load_tls_file(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), name, parameters)
         except ssl.SSLError:
-            fit = " that fits sslkey and sslpassword" if name == "sslcert" else ""
-            return f"{name}={path!r}: holds no {'revocation list' if name == 'sslcrl' else 'certificate'} in PEM{fit}"
+            condition = " that fits sslkey and sslpassword" if name == "sslcert" else ""
+            return (
+                f"{name}={path!r}: holds no {'revocation list' if name == 'sslcrl' else 'certificate'} in "
+                f"PEM{condition}"
+            )
         except OSError as error:
             return f"{name}={path!r}: cannot be read: {error.strerror}"
     return None
 
 
-def _keep_alive(connection: Any, given: Mapping[str, str]) -> None:
+def _set_keepalive_options(connection: Any, parameters: Mapping[str, str]) -> None:
     """Set the socket's options. 0 leaves the default, and options that the system lacks are ignored."""
-    if given.get("keepalives") == "0":
+    if parameters.get("keepalives") == "0":
         return
     keep_alive(connection._transport)
-    own = connection._transport.get_extra_info("socket")
-    if own is None or own.family not in (socket.AF_INET, socket.AF_INET6):
+    sock = connection._transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    for name, (level, option) in KEEPALIVES.items():
-        if (value := int(given.get(name, 0))) and hasattr(socket, option):
+    for name, (level, option) in KEEPALIVE_OPTIONS.items():
+        if (value := int(parameters.get(name, 0))) and hasattr(socket, option):
             try:
-                own.setsockopt(level, getattr(socket, option), value)
+                sock.setsockopt(level, getattr(socket, option), value)
             except OSError as error:
                 connection.terminate()
                 raise BrokerRefused(f"Postgres: {name}={value}: the system refuses it: {error.strerror}") from error

@@ -1,4 +1,5 @@
-"""Mends the cancellations of asyncpg 0.31. Delete this module when that release is no longer supported.
+"""Works around a bug of asyncpg 0.31 with cancelled statements. Delete this module when that release is no longer
+supported.
 
 After a cancelled statement, the next one waits until the server has confirmed that. If that wait is cancelled too,
 every later statement raises `CancelledError`. If the connection ends meanwhile, the wait never does.
@@ -12,19 +13,19 @@ from typing import Any, Final
 import asyncpg
 
 LEAKS_CANCELLATIONS: Final = asyncpg.__version__.startswith("0.31.")
-_LOOK: Final = 0.05  # seconds between two looks whether the connection has ended
+_POLL_INTERVAL: Final = 0.05  # seconds between two checks whether the connection has ended
 
 
-async def outlast_cancellation(connection: asyncpg.Connection) -> None:
+async def wait_for_cancellation(connection: asyncpg.Connection) -> None:
     """Wait until an earlier statement is cancelled. If that fails or is cancelled, end the connection. Raises
     `asyncpg.InterfaceError` if the connection has ended."""
-    inside: Any = connection
-    if connection.is_closed() or not inside._protocol._is_cancelling():
+    internals: Any = connection
+    if connection.is_closed() or not internals._protocol._is_cancelling():
         return
-    waiting = asyncio.create_task(inside._protocol._wait_for_cancellation(), name="streamfw cancelling a statement")
+    waiting = asyncio.create_task(internals._protocol._wait_for_cancellation(), name="streamfw cancelling a statement")
     try:
         while not waiting.done() and not connection.is_closed():
-            await asyncio.wait([waiting], timeout=_LOOK)
+            await asyncio.wait([waiting], timeout=_POLL_INTERVAL)
     finally:
         if not waiting.done() or waiting.cancelled() or waiting.exception() is not None:
             waiting.cancel()

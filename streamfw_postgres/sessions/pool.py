@@ -1,4 +1,9 @@
-"""Pool of connections for handlers' transactions. Created when the first one is needed."""
+"""The pool of connections for handlers' transactions. It is created when the first one is needed.
+
+It wraps asyncpg's pool, and ends connections whose server has stopped replying. A *warm* connection is one that a
+handler has just released, and that waits here for the next one. A *link* is a driver's connection itself, not its
+proxy. A *lender* is an ORM that supplies the connection of a transaction.
+"""
 
 from __future__ import annotations
 
@@ -17,23 +22,23 @@ from asyncpg.pool import PoolConnectionProxy
 from streamfw.contracts.store.watch import SilenceCheck, StatementWatch
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
-from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
-from streamfw_postgres.private import pending_answer
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
+from streamfw_postgres.private import pending_reply
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled
-from .silence import Mark, end_abandoned, end_if_silent, has_real_pid
+from .silence import TransactionMark, end_abandoned, end_if_silent, has_real_pid
 
-_WARM = 1.0  # seconds that a connection waits for the next transaction before asyncpg's pool gets it back
-_TICKS = 8  # per timeout
+_WARM_SECONDS = 1.0  # for so long, a connection waits for the next transaction before asyncpg's pool gets it back
+_TICKS_PER_TIMEOUT = 8
 
 
-class _Deadline:
+class _TickDeadline:
     """A time limit without a timer of its own. It counts ticks, so a blocked event loop is not blamed on the server."""
 
     __slots__ = ("_running", "connection", "ticks")
 
-    def __init__(self, connection: Pooled, running: set[_Deadline]) -> None:
+    def __init__(self, connection: Pooled, running: set[_TickDeadline]) -> None:
         self.connection = connection
         self.ticks = 0
         self._running = running
@@ -47,10 +52,11 @@ class _CountingPool(asyncpg.Pool):
     """Counts the tasks that are taking a connection. Handlers that have borrowed the pool come through `_acquire`,
     and their statements are watched."""
 
-    wanting = 0
-    take_back_warm: Callable[[], None]
+    waiter_count = 0
+    reclaim_warm: Callable[[], None]
+    # Starts watching a connection, and returns the function that stops that.
     watch: Callable[[Pooled], Callable[[], None]]
-    unwatch: dict[object, Callable[[], None]]
+    unwatch: dict[object, Callable[[], None]]  # those functions, by proxy
 
     async def _acquire(self, timeout: float | None) -> object:
         proxy = await self.take(timeout)
@@ -63,12 +69,13 @@ class _CountingPool(asyncpg.Pool):
         await super().release(connection, timeout=timeout)
 
     async def take(self, timeout: float | None) -> object:
-        self.take_back_warm()
-        self.wanting += 1
+        """Take a connection without watching its statements."""
+        self.reclaim_warm()
+        self.waiter_count += 1
         try:
             return await super()._acquire(timeout)  # type: ignore[misc]
         finally:
-            self.wanting -= 1
+            self.waiter_count -= 1
 
 
 class HandlerPool:
@@ -83,75 +90,76 @@ class HandlerPool:
         self.size = size
         self.lenders: set[object] = set()  # ORMs that are known to use this database
         self.limits: dict[object, Mapping[str, float]] = {}  # the time limits of their sessions, if known
-        self.direct: set[object] = set()  # those whose connections know their process id; None stands for our own
-        self.preparing: set[object] = set()  # those whose connections keep our prepared statements
+        # Those whose connections know their process id; None stands for our own.
+        self.direct_lenders: set[object] = set()
+        self.preparing_lenders: set[object] = set()  # those whose connections keep our prepared statements
         self.stale = WeakSet[object]()  # the connections that `end_stale` has ended
-        self.guards = True  # whether transactions for other brokers have `GUARD`
-        self.silence = SilenceCheck(timeout, owner)
+        self.uses_guard = True  # whether transactions for other brokers have `OPEN_GUARD`
+        self.silence_check = SilenceCheck(timeout, owner)
         self.timeout = timeout
-        self._salt = secrets.randbits(60)
-        self._has_marked = False
-        self._pool: _CountingPool | None = None
-        self._making = asyncio.Lock()
-        self._closed = False
-        self._ticking = False
-        self._cooling = False
-        self._deadlines: set[_Deadline] = set()
-        self._warm: list[Pooled] = []
+        self._salt = secrets.randbits(60)  # distinguishes this pool's marks from those of others
+        self._has_marked = False  # a transaction has been given a `TransactionMark`
+        self._pool: _CountingPool | None = None  # created by `asyncpg_pool`
+        self._creation_lock = asyncio.Lock()
+        self._is_closed = False  # set by `close`
+        self._is_ticking = False  # a call of `_tick` is scheduled
+        self._is_cooling = False  # a call of `_on_warm_timeout` is scheduled
+        self._deadlines: set[_TickDeadline] = set()  # the running ones
+        self._warm: list[Pooled] = []  # released connections that asyncpg's pool has not got back yet
         self.isolation: Isolation = isolation
 
     async def acquire(self) -> Pooled:
         """Take a connection. Raises `BrokerError`."""
-        if self._closed:
+        if self._is_closed:
             raise BrokerClosed("the connection to Postgres was closed")
         while self._warm:
             if not is_ended(connection := self._warm.pop()):
                 return connection
             with suppress(asyncpg.InterfaceError):
-                connection.terminate()  # frees its place
+                connection.terminate()  # frees its slot in asyncpg's pool
         try:
-            pool = self._pool or await self.made()
+            pool = self._pool or await self.asyncpg_pool()
             # A timeout costs a task, and connecting has its own.
-            waits = pool.get_size() - pool.get_idle_size() + pool.wanting >= self.size
-            return cast(Pooled, await pool.take(self.timeout if waits else None))
+            must_wait = pool.get_size() - pool.get_idle_size() + pool.waiter_count >= self.size
+            return cast(Pooled, await pool.take(self.timeout if must_wait else None))
         except TimeoutError as error:
             raise BrokerUnavailable(
                 f"Postgres: no free connection for a transactional handler within {self.timeout:g} s: "
                 f"pool_size={self.size}; it should be the sum of the workers of all transactional subscribers"
             ) from error
         except DRIVER_ERRORS as error:
-            raise translated(error, "connecting for a handler's transaction") from error
+            raise translate_error(error, "connecting for a handler's transaction") from error
 
     async def connect(self, blocking: bool) -> object:
         """Open a connection beside the pool; see `streamfw.contracts.store.sql.Origin`."""
         session = await self._connect("handler", {})
         if not blocking:
             return session
-        from .blocking import blocking_twin
+        from .blocking import connect_psycopg_like
 
         try:
-            return await blocking_twin(session, self._url, self.timeout)
+            return await connect_psycopg_like(session, self._url, self.timeout)
         finally:
             session.terminate()
 
-    async def made(self) -> _CountingPool:
-        """Return the pool of asyncpg, which connects when it is used."""
-        async with self._making:
+    async def asyncpg_pool(self) -> _CountingPool:
+        """Return the pool of asyncpg, and create it at the first call. It connects when it is used."""
+        async with self._creation_lock:
             if self._pool is None:
 
                 async def connect(*_: object, **__: object) -> asyncpg.Connection:
                     connection = await self._connect("handler", {})
                     try:
-                        await asyncio.wait_for(connection.learn_role(), self.timeout)
+                        await asyncio.wait_for(connection.read_user_settings(), self.timeout)
                         if not connection.pooled and await asyncio.wait_for(has_real_pid(connection), self.timeout):
-                            self.direct.add(None)
+                            self.direct_lenders.add(None)
                         connection.prepared = None if connection.pooled else set()
                     except BaseException:
                         connection.terminate()
                         raise
                     return connection
 
-                async def keep(_: object) -> None: ...
+                async def skip_reset(_: object) -> None: ...
 
                 self._pool = await _CountingPool(
                     min_size=0,
@@ -159,12 +167,12 @@ class HandlerPool:
                     max_queries=50_000,
                     max_inactive_connection_lifetime=300,
                     connect=connect,
-                    reset=keep,
+                    reset=skip_reset,
                     loop=None,
                     connection_class=asyncpg.Connection,
                     record_class=asyncpg.Record,
                 )
-                self._pool.take_back_warm = self._return_warm
+                self._pool.reclaim_warm = self._return_warm
                 self._pool.watch = self._watch_borrowed
                 self._pool.unwatch = {}
             return self._pool
@@ -177,57 +185,60 @@ class HandlerPool:
 
         def unwatch() -> None:
             link.watch = None
-            self.silence.remove(watch)
+            self.silence_check.remove(watch)
             if refuses_writes(watch.error):
                 self.end_stale(link)
 
         return unwatch
 
-    def deadline(self, connection: Pooled) -> _Deadline:
+    def deadline(self, connection: Pooled) -> _TickDeadline:
         """Start a timer that ends the connection, for our own statements in a handler's transaction."""
-        deadline = _Deadline(connection, self._deadlines)
-        if not self._ticking:
+        deadline = _TickDeadline(connection, self._deadlines)
+        if not self._is_ticking:
             self._tick()
         return deadline
 
-    def marking(self, link: Pooled, lender: object) -> list[str]:
+    def mark_statements(self, link: Pooled, lender: object) -> list[str]:
         """Return the statements by which the server can find the transaction of `link` behind a pooler."""
-        if lender in self.direct:
+        if lender in self.direct_lenders:
             return []
         self._has_marked = True
-        return [Mark(link, self._salt).sql]
+        return [TransactionMark(link, self._salt).sql]
 
     def watch(self, watch: StatementWatch, link: Pooled, lender: object, is_marked: bool) -> None:
-        """Add a connection to `silence`, if the server can find its session."""
+        """Add a connection to `silence_check`, if the server can find its session: by its process id, or by a mark."""
         if hasattr(link, "report_waits"):  # a `PsycopgLink`
             cast(Any, link).report_waits(watch)
         else:
-            watch.driver_wait = partial(pending_answer, link)
-        if lender in self.direct:
-            self.silence.add(watch, partial(self.probe, link, None))
+            watch.driver_wait = partial(pending_reply, link)
+        if lender in self.direct_lenders:
+            self.silence_check.add(watch, partial(self.probe, link, None))
         elif is_marked:
-            self.silence.add(watch, partial(self.probe, link, Mark(link, self._salt)))
+            self.silence_check.add(watch, partial(self.probe, link, TransactionMark(link, self._salt)))
 
-    async def probe(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> None:
-        """See `SilenceCheck`."""
+    async def probe(self, link: Pooled, mark: TransactionMark | None, still_waits: Callable[[], bool]) -> None:
+        """End a connection whose statement the server does not work on. See `SilenceCheck`."""
         if await self.is_silent(link, mark, still_waits):
             self.end_stale(link)
 
-    async def is_silent(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> bool:
-        """See `end_if_silent`."""
+    async def is_silent(self, link: Pooled, mark: TransactionMark | None, still_waits: Callable[[], bool]) -> bool:
+        """End the connection's session on the server if it is silent, and return whether it was.
+
+        See `end_if_silent`.
+        """
         if is_ended(link):
             return False
         return await end_if_silent(self._connect, self.timeout, mark or link.get_server_pid(), still_waits)
 
     def abandon(self, connection: Pooled) -> None:
-        """End a connection that does not answer, and then its session on the server."""
-        if not is_ended(connection) and not self._closed:
-            sessions: list[int | Mark] = [connection.get_server_pid()]
+        """End a connection that does not reply, and then its session on the server."""
+        if not is_ended(connection) and not self._is_closed:
+            sessions: list[int | TransactionMark] = [connection.get_server_pid()]
             if self._has_marked:
-                sessions.append(Mark(getattr(connection, "_con", connection), self._salt))
+                sessions.append(TransactionMark(getattr(connection, "_con", connection), self._salt))
             for session in sessions:
-                ending = partial(end_abandoned, self._connect, self.timeout, session, time.monotonic())
-                self.silence.start(session, ending)
+                end_session = partial(end_abandoned, self._connect, self.timeout, session, time.monotonic())
+                self.silence_check.start(session, end_session)
         self.end_stale(connection)
 
     def end_stale(self, connection: Pooled) -> None:
@@ -237,24 +248,25 @@ class HandlerPool:
         self.stale.add(getattr(connection, "_con", connection))
         connection.terminate()
         self._return_warm()
-        for holder in cast(Any, self._pool)._holders if self._pool is not None else ():
+        for holder in cast(Any, self._pool)._reserved_by if self._pool is not None else ():
             if holder._in_use is None:
                 holder.terminate()
 
-    def is_wanted(self) -> bool:
+    def has_waiters(self) -> bool:
         """Return whether a task may be waiting for a connection."""
         pool = self._pool
-        return pool is not None and pool.wanting > 0
+        return pool is not None and pool.waiter_count > 0
 
     def _tick(self) -> None:
+        """Advance all deadlines, and abandon the connections of those that have expired."""
         for deadline in list(self._deadlines):
             deadline.ticks += 1
-            if deadline.ticks > _TICKS:
+            if deadline.ticks > _TICKS_PER_TIMEOUT:
                 deadline.cancel()
                 self.abandon(deadline.connection)
-        self._ticking = bool(self._deadlines)
-        if self._ticking:
-            asyncio.get_running_loop().call_later(self.timeout / _TICKS, self._tick)
+        self._is_ticking = bool(self._deadlines)
+        if self._is_ticking:
+            asyncio.get_running_loop().call_later(self.timeout / _TICKS_PER_TIMEOUT, self._tick)
 
     async def release(self, connection: Pooled) -> None:
         """Return a connection to the pool. It is closed if a transaction is still open."""
@@ -263,23 +275,25 @@ class HandlerPool:
         proxy = cast(Any, connection)
         session = proxy._con
         if session.is_in_transaction():
-            end(connection)
-        elif session._protocol._is_cancelling() or session._listeners or self.is_wanted():
+            end_connection(connection)
+        elif session._protocol._is_cancelling() or session._listeners or self.has_waiters():
             try:
                 await self._pool.release(proxy, timeout=self.timeout)
             except DRIVER_ERRORS:
-                end(connection)
+                end_connection(connection)
         else:
-            self._warm.append(handed_on(connection))  # the way through asyncpg's pool costs as much as a round trip
-            if not self._cooling:
-                self._cooling = True
-                asyncio.get_running_loop().call_later(_WARM, self._cool)
+            # The way through asyncpg's pool costs as much as a round trip.
+            self._warm.append(with_new_proxy(connection))
+            if not self._is_cooling:
+                self._is_cooling = True
+                asyncio.get_running_loop().call_later(_WARM_SECONDS, self._on_warm_timeout)
 
-    def _cool(self) -> None:
-        self._cooling = False
+    def _on_warm_timeout(self) -> None:
+        self._is_cooling = False
         self._return_warm()
 
     def _return_warm(self) -> None:
+        """Return the warm connections to asyncpg's pool, as its own `release` would but without a reset."""
         warm = self._warm
         self._warm = []
         for proxy in cast("list[Any]", warm):
@@ -289,9 +303,9 @@ class HandlerPool:
 
     async def close(self, seconds: float = 2.0) -> None:
         """Close the pool for good. Connections that are still in use are ended after `seconds`."""
-        self._closed = True
-        self._cool()
-        await self.silence.close()
+        self._is_closed = True
+        self._on_warm_timeout()
+        await self.silence_check.close()
         pool = self._pool
         self._pool = None
         if pool is None:
@@ -302,13 +316,13 @@ class HandlerPool:
             pool.terminate()
 
 
-def handed_on(connection: Pooled) -> Pooled:
+def with_new_proxy(connection: Pooled) -> Pooled:
     """Return a new proxy for a connection of the pool. Tasks that have kept the old one cannot use it any more."""
     proxy = cast(Any, connection)
     proxy._con._on_release()
-    new = PoolConnectionProxy(proxy._holder, proxy._detach())
-    proxy._holder._proxy = new
-    return cast(Pooled, new)
+    new_proxy = PoolConnectionProxy(proxy._holder, proxy._detach())
+    proxy._holder._proxy = new_proxy
+    return cast(Pooled, new_proxy)
 
 
 def is_ended(connection: Pooled) -> bool:
@@ -319,7 +333,7 @@ def is_ended(connection: Pooled) -> bool:
         return True
 
 
-def end(connection: Pooled) -> None:
+def end_connection(connection: Pooled) -> None:
     """End the connection now."""
     if not is_ended(connection):
         connection.terminate()

@@ -1,4 +1,5 @@
-"""Poolers that give each transaction another server process, as PgBouncer does with ``pool_mode=transaction``.
+"""Detects and supports poolers that give each transaction another server process, as PgBouncer does with
+``pool_mode=transaction``.
 
 Theory of operation
     Anything that outlives a transaction would reach other applications. So statements have no name, and our settings
@@ -23,22 +24,22 @@ import asyncpg
 
 from streamfw.errors import BrokerRefused
 
-from .server import guard_of, identity_in
+from .server import identity_from_error, server_guard_sql
 from .settings import Session
 
 T = TypeVar("T")
 PoolMode = Literal["auto", "session", "transaction"]
-_ROUNDS = 6  # on a busy pooler, one round may see the same process by chance
-_DESCRIBED = 200  # statements whose types a session remembers
-_ISOLATION = "set transaction_isolation = 'read committed'"  # ends with the transaction
+_DETECTION_ROUNDS = 6  # on a busy pooler, one round may see the same process by chance
+_MAX_DESCRIBED = 200  # statements whose types a session remembers
+_SET_ISOLATION = "set transaction_isolation = 'read committed'"  # ends with the transaction
 
 
-def local(settings: Mapping[str, str]) -> str:
+def set_local_sql(settings: Mapping[str, str]) -> str:
     """Return SQL that applies trusted settings to the current transaction."""
     return "".join(f"set local {name} = '{value}'; " for name, value in settings.items())
 
 
-async def configure(session: Session, settings: Mapping[str, str]) -> None:
+async def apply_settings(session: Session, settings: Mapping[str, str]) -> None:
     """Apply trusted settings to all later statements of a session."""
     if type(session) is PoolerSession:  # asyncpg's metaclass makes isinstance true for any connection
         session.configure(settings)
@@ -57,31 +58,31 @@ class PoolerSession(Session):
         super().__init__(*args, **options)
         self._server_caps = self._server_caps._replace(jit=False)  # or asyncpg sets it for the session, to read types
         self._settings: dict[str, str] = {}
-        self._described: dict[str, object] = {}
-        self._script = ""
-        self._messages = b""
-        self._identity: str | None = None
+        self._described: dict[str, object] = {}  # the described statements, by their SQL
+        self._settings_script = ""  # goes before a statement without arguments
+        self._settings_messages = b""  # the same as protocol messages, for a statement with arguments
+        self._server_identity: str | None = None
         self._on_move: Callable[[str], None] = lambda _: None
 
     def expect_server(self, identity: str, on_move: Callable[[str], None]) -> None:
         """Call `on_move` with the new identity before any transaction with settings begins on another server."""
-        self._identity = identity
+        self._server_identity = identity
         self._on_move = on_move
         if self._settings:
             self.configure({})
 
     def end_unless_moved(self, seconds: float) -> None:
-        """End it unless it sends a statement within `seconds`, because its server was replaced.
+        """End the session unless it sends a statement within `seconds`, because its server was replaced.
 
         Ending it at once would fail a statement that the pooler is just leading to the new server. There the guard
         fails, and the statement is sent again.
         """
         if self.is_closed():
             return
-        sent = self._protocol.queries_count
+        queries_before = self._protocol.queries_count
 
         def end_if_unused() -> None:
-            if not self.is_closed() and self._protocol.queries_count == sent:
+            if not self.is_closed() and self._protocol.queries_count == queries_before:
                 self.terminate()
 
         asyncio.get_running_loop().call_later(seconds, end_if_unused)
@@ -93,19 +94,21 @@ class PoolerSession(Session):
         if self.get_server_version().major >= 17:
             self._settings["transaction_timeout"] = "0"
         calls = ", ".join(f"pg_catalog.set_config('{name}', '{value}', true)" for name, value in self._settings.items())
-        self._script = f"{_ISOLATION}; {local(self._settings)}"
-        if self._identity is not None:
-            guard = guard_of(self._identity)
+        self._settings_script = f"{_SET_ISOLATION}; {set_local_sql(self._settings)}"
+        if self._server_identity is not None:
+            guard = server_guard_sql(self._server_identity)
             calls += f", {guard}"
-            self._script += f"select where {guard} is null; "
-        self._messages = _executing(_ISOLATION) + _executing(f"select where array[{calls}] is null")
+            self._settings_script += f"select where {guard} is null; "
+        self._settings_messages = _protocol_messages(_SET_ISOLATION) + _protocol_messages(
+            f"select where array[{calls}] is null"
+        )
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`. A ``begin`` continues the transaction of the settings before it."""
         execute = partial(super().execute, timeout=timeout)
         if args or self.is_in_transaction():
             return await execute(query, *args)
-        return await self._on_known_server(lambda: execute(self._script + query))
+        return await self._on_known_server(lambda: execute(self._settings_script + query))
 
     async def _on_known_server(self, send: Callable[[], Awaitable[T]]) -> T:
         """Send a statement with the settings, and again if their guard has failed, because nothing has run then."""
@@ -113,8 +116,8 @@ class PoolerSession(Session):
             try:
                 return await send()
             except asyncpg.PostgresError as error:
-                identity = identity_in(error)
-                if identity is None or identity == self._identity:
+                identity = identity_from_error(error)
+                if identity is None or identity == self._server_identity:
                     raise
             self._described.clear()
             self.expect_server(identity, self._on_move)
@@ -125,26 +128,27 @@ class PoolerSession(Session):
         that the types of a handler's statement have changed."""
         if query in self._described:
             return self._described[query]
-        alone = bool(self._settings) and not self.is_in_transaction()
+        needs_own_transaction = bool(self._settings) and not self.is_in_transaction()
         try:
-            if alone:
+            if needs_own_transaction:
                 await self.execute("begin")
             statement = await super()._get_statement(query, timeout, **{**options, "named": False})  # type: ignore[misc]
-            if alone:
+            if needs_own_transaction:
                 await self.execute("rollback")
         except asyncpg.PostgresError:
-            if alone and not self.is_closed():
+            if needs_own_transaction and not self.is_closed():
                 await self.execute("rollback")
             raise
         except asyncio.CancelledError:
-            if alone:
+            if needs_own_transaction:
                 self.terminate()  # or later statements would run in this transaction, and never commit
             raise
-        if self._settings and len(self._described) < _DESCRIBED:
+        if self._settings and len(self._described) < _MAX_DESCRIBED:
             self._described[query] = statement
         return statement
 
     async def _do_execute(self, *args: Any, **options: object) -> object:
+        """Send the settings ahead of a statement with arguments, so that both are one transaction."""
         query, executor, *rest = args
         # A procedure can only commit if it is the first statement.
         if not self._settings or self.is_in_transaction() or query.startswith("call "):
@@ -152,12 +156,12 @@ class PoolerSession(Session):
 
         async def with_settings(statement: object, timeout: float | None) -> object:
             protocol = self._protocol
-            sent = self._protocol.queries_count
-            self._transport.write(self._messages)
+            queries_before = self._protocol.queries_count
+            self._transport.write(self._settings_messages)
             try:
                 return await executor(statement, timeout)
             finally:
-                if protocol.queries_count == sent:  # its arguments were refused, so no Sync has followed
+                if protocol.queries_count == queries_before:  # its arguments were refused, so no Sync has followed
                     self.terminate()
 
         try:
@@ -168,33 +172,33 @@ class PoolerSession(Session):
             raise
 
 
-def _executing(sql: str) -> bytes:
+def _protocol_messages(sql: str) -> bytes:
     """Return Parse, Bind and Execute for an unnamed statement without arguments."""
     bodies = {b"P": b"\0" + sql.encode() + bytes(3), b"B": bytes(8), b"E": bytes(5)}
-    return b"".join(kind + struct.pack("!i", 4 + len(body)) + body for kind, body in bodies.items())
+    return b"".join(message_type + struct.pack("!i", 4 + len(body)) + body for message_type, body in bodies.items())
 
 
-async def shares_processes(session: Session, connect: Callable[[], Awaitable[Session]]) -> bool:
+async def detect_transaction_pooler(session: Session, connect: Callable[[], Awaitable[Session]]) -> bool:
     """Return whether transactions of this new session may run in different server processes. `connect` opens a
     `PoolerSession`. Without a pooler this is one round trip."""
-    if await _runs_in(session, session.get_server_pid()):  # a pooler invents the id that it reports
+    if await _runs_in_process(session, session.get_server_pid()):  # a pooler invents the id that it reports
         return False
     other = await connect()
     try:
         async with other.transaction():
-            process = await other.fetchval("select pg_catalog.pg_backend_pid()")
-        for round_ in range(_ROUNDS):
+            pid = await other.fetchval("select pg_catalog.pg_backend_pid()")
+        for round_ in range(_DETECTION_ROUNDS):
             for _ in range(2 + round_):  # processes may take turns, and an even rhythm could match theirs
-                if not await _runs_in(other, process):
+                if not await _runs_in_process(other, pid):
                     return True
             async with session.transaction():  # gets the process that was used last
-                if await _runs_in(session, process) or not await _runs_in(other, process):
+                if await _runs_in_process(session, pid) or not await _runs_in_process(other, pid):
                     return True
         return False
     except asyncpg.PostgresError as error:
-        # Before 0.32, asyncpg drops the last words of a pooler that closes the connection.
-        unexplained = isinstance(error, asyncpg.ConnectionDoesNotExistError) and error.__cause__ is None
-        if "statement pooling" in f"{error} {error.__cause__}" or (unexplained and await _closes_at_begin(session)):
+        # Before 0.32, asyncpg drops the last error message of a pooler that closes the connection.
+        is_unexplained = isinstance(error, asyncpg.ConnectionDoesNotExistError) and error.__cause__ is None
+        if "statement pooling" in f"{error} {error.__cause__}" or (is_unexplained and await _closes_at_begin(session)):
             raise BrokerRefused("Postgres: the pooler allows no transactions: use pool_mode=transaction") from error
         raise
     finally:
@@ -202,7 +206,7 @@ async def shares_processes(session: Session, connect: Callable[[], Awaitable[Ses
 
 
 async def _closes_at_begin(session: Session) -> bool:
-    """Return whether a session answers a statement, and is closed for beginning a transaction. An outage raises."""
+    """Return whether a session executes a statement, and is closed for beginning a transaction. An outage raises."""
     if session.is_closed():
         return False
     await session.execute("select")
@@ -213,5 +217,5 @@ async def _closes_at_begin(session: Session) -> bool:
     return False
 
 
-async def _runs_in(session: Session, process: int) -> bool:
-    return await session.execute(f"select where pg_catalog.pg_backend_pid() = {process}") == "SELECT 1"
+async def _runs_in_process(session: Session, pid: int) -> bool:
+    return await session.execute(f"select where pg_catalog.pg_backend_pid() = {pid}") == "SELECT 1"

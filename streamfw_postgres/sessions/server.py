@@ -1,4 +1,4 @@
-"""Tells one server from another, so that a failover behind one address is noticed."""
+"""Identifies a server by its start time, so that a failover behind one address is noticed."""
 
 from __future__ import annotations
 
@@ -7,41 +7,47 @@ from typing import Final
 
 import asyncpg
 
-from streamfw_postgres.errors import cannot_run
+from streamfw_postgres.errors import refuses_statement
 
-# The path of a catalog has the oid of the database, and costs less than a look into pg_database.
-_IDENTITY: Final = (
+# The path of a catalog has the oid of the database, and costs less than a query of pg_database.
+_IDENTITY_SQL: Final = (
     "pg_catalog.concat(extract(epoch from pg_catalog.pg_postmaster_start_time()), '@', "
     "pg_catalog.pg_relation_filepath('pg_catalog.pg_class'))"
 )
-_MARK: Final = "streamfw: the server is now "
-_FOUND: Final = re.compile(rf"{_MARK}([\d.]+@[\w/]*)", re.ASCII)
+_GUARD_ERROR_PREFIX: Final = "streamfw: the server is now "
+_GUARD_ERROR: Final = re.compile(rf"{_GUARD_ERROR_PREFIX}([\d.]+@[\w/]*)", re.ASCII)
 
 
-async def identity_of(session: asyncpg.Connection) -> str | None:
-    """Return the identity of a session's server and database, or None if the server refuses to tell it."""
+async def read_identity(session: asyncpg.Connection) -> str | None:
+    """Return the identity of a session's server and database, or None if the server refuses the query."""
     try:
-        identity: str = await session.fetchval(f"select {_IDENTITY}")
+        identity: str = await session.fetchval(f"select {_IDENTITY_SQL}")
     except asyncpg.PostgresError as error:
-        if not cannot_run(error):
+        if not refuses_statement(error):
             raise
         return None
-    return identity if _FOUND.fullmatch(_MARK + identity) else None
+    return identity if _GUARD_ERROR.fullmatch(_GUARD_ERROR_PREFIX + identity) else None
 
 
 def is_other_server(earlier: str | None, later: str | None) -> bool:
-    """Compare only the start times in two identities, because ``vacuum full`` changes the catalog's path."""
+    """Return whether two known identities are of different servers.
+
+    Only the start times are compared, because ``vacuum full`` changes the catalog's path.
+    """
     if earlier is None or later is None:
         return False
     return earlier.partition("@")[0] != later.partition("@")[0]
 
 
-def guard_of(identity: str) -> str:
-    """Return an expression of type text that fails on any other server. `identity_in` reads its error."""
-    return f"(case when {_IDENTITY} = '{identity}' then '0' else '{_MARK}' || {_IDENTITY} end)::int::text"
+def server_guard_sql(identity: str) -> str:
+    """Return an expression of type text that fails on any other server. `identity_from_error` reads its error."""
+    return (
+        f"(case when {_IDENTITY_SQL} = '{identity}' then '0' else '{_GUARD_ERROR_PREFIX}' || "
+        f"{_IDENTITY_SQL} end)::int::text"
+    )
 
 
-def identity_in(error: BaseException) -> str | None:
+def identity_from_error(error: BaseException) -> str | None:
     """Return the identity of the server on which a guard has failed, or None for any other error."""
-    found = _FOUND.search(str(error)) if isinstance(error, asyncpg.InvalidTextRepresentationError) else None
-    return found[1] if found else None
+    match = _GUARD_ERROR.search(str(error)) if isinstance(error, asyncpg.InvalidTextRepresentationError) else None
+    return match[1] if match else None

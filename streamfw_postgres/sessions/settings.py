@@ -16,33 +16,33 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
-from streamfw.brokerkit.failover import State
+from streamfw.brokerkit.failover import ConnectionState
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
-from streamfw_postgres.private import pending_answer
+from streamfw_postgres.private import pending_reply
 
-from .older_asyncpg import LEAKS_CANCELLATIONS, outlast_cancellation
+from .older_asyncpg import LEAKS_CANCELLATIONS, wait_for_cancellation
 
 __all__ = [
+    "COMMIT_FORBIDDEN",
     "LEASE_LOST",
-    "NOT_YOURS",
-    "OURS",
-    "PLANS",
+    "OWN_SESSION_SETTINGS",
+    "PLANNER_SETTINGS",
     "Isolation",
     "Pooled",
     "Session",
-    "begin",
-    "handler_cut",
-    "limits_of",
-    "open_session",
+    "begin_transaction",
+    "handler_connection_lost",
+    "initialize_session",
     "own_settings",
-    "statement_settings",
+    "read_time_limits",
+    "statement_settings_sql",
 ]
 
 # Set after connecting, because poolers refuse unknown parameters in the startup packet. With TCP's default keepalives,
 # a session could hold its rows for two hours after its client has gone.
-EVERYWHERE: Final = {
+TCP_SETTINGS: Final = {
     "tcp_keepalives_idle": "30",
     "tcp_keepalives_interval": "10",
     "tcp_keepalives_count": "3",
@@ -53,23 +53,23 @@ EVERYWHERE: Final = {
 CONNECTION_CHECK: Final = "client_connection_check_interval = '2s'"
 
 # All statements have an index. A plan from a time when the table was empty would scan the whole table.
-PLANS: Final = {"enable_seqscan": "off", "enable_bitmapscan": "off", "jit": "off"}
-STATEMENT: Final = {"search_path": "pg_catalog", **PLANS}
-OURS: Final = {
-    **STATEMENT,
+PLANNER_SETTINGS: Final = {"enable_seqscan": "off", "enable_bitmapscan": "off", "jit": "off"}
+STATEMENT_SETTINGS: Final = {"search_path": "pg_catalog", **PLANNER_SETTINGS}
+OWN_SESSION_SETTINGS: Final = {
+    **STATEMENT_SETTINGS,
     "default_transaction_isolation": "read committed",
     "idle_in_transaction_session_timeout": "0",
 }
 NO_TRANSACTION_TIMEOUT: Final = "transaction_timeout = '0'"  # PostgreSQL 17 and later
 LEASE_LOST: Final = "streamfw: a lease was lost"
-NOT_YOURS: Final = "streamfw: a handler must not commit the transaction of its message"
+COMMIT_FORBIDDEN: Final = "streamfw: a handler must not commit the transaction of its message"
 
-_LIMITS: Final = ("transaction_timeout", "idle_in_transaction_session_timeout")
-_ASK: Final = f"""
+_TIME_LIMITS: Final = ("transaction_timeout", "idle_in_transaction_session_timeout")
+_READ_USER_SETTINGS: Final = f"""
 select array(select pg_catalog.current_setting(n) from pg_catalog.unnest($1::text[]) n),
   array(select (select s.setting::int8 from pg_catalog.pg_settings s where s.name = n)
-    from pg_catalog.unnest(array{list(_LIMITS)!r}) n)"""
-_ASK_LIMITS: Final = f"select name, setting::int8 from pg_catalog.pg_settings where name in {_LIMITS!r}"
+    from pg_catalog.unnest(array{list(_TIME_LIMITS)!r}) n)"""
+_READ_TIME_LIMITS: Final = f"select name, setting::int8 from pg_catalog.pg_settings where name in {_TIME_LIMITS!r}"
 
 
 def own_settings(timeout: float) -> dict[str, str]:
@@ -78,61 +78,62 @@ def own_settings(timeout: float) -> dict[str, str]:
     The server gives up before the client. So the connection survives, and no server process keeps waiting for a lock.
     Otherwise, reconnecting every few seconds would use up ``max_connections``.
     """
-    return {**OURS, "lock_timeout": _ms(0.8 * timeout), "statement_timeout": _ms(0.9 * timeout)}
+    return {**OWN_SESSION_SETTINGS, "lock_timeout": _ms(0.8 * timeout), "statement_timeout": _ms(0.9 * timeout)}
 
 
-def statement_settings() -> str:
+def statement_settings_sql() -> str:
     """Return SQL that applies our settings to the rest of a handler's transaction."""
-    return "; ".join(f"set local {name} = '{value}'" for name, value in STATEMENT.items())
+    return "; ".join(f"set local {name} = '{value}'" for name, value in STATEMENT_SETTINGS.items())
 
 
 Isolation = Literal["read_committed", "repeatable_read", "serializable"]
 
 
 class Session(asyncpg.Connection):
-    """A connection that remembers the answer to its last command. If a statement of a transaction has failed, the
-    server answers a commit with ROLLBACK, which asyncpg does not report.
+    """Our subclass of asyncpg's connection, for all sessions that streamfw opens.
 
-    `of_role`: the database user's own values of the changed settings. `limits`: the user's time limits for
-    transactions, in seconds by name.
+    - `last_status`: the status of its last command. If a statement of a transaction has failed, the server replies to a
+      commit with ROLLBACK, which asyncpg does not report.
+    - `user_settings`: the names of the settings that we change, and the database user's own values for them.
+    - `limits`: the user's time limits for transactions, in seconds by name.
     """
 
-    answered = ""
+    last_status = ""
     pooled = False  # behind a pooler of transactions
-    of_role: tuple[list[str], list[str]] = ([], [])
+    user_settings: tuple[list[str], list[str]] = ([], [])
     limits: Mapping[str, float] = {}
     on_terminate: Callable[[int], None] | None = None  # gets the id of the server process
     _transport: asyncio.Transport
-    _along = ""
-    _is_given_up = False
+    _appended_sql = ""  # see `append_to_next_command`
+    _was_closed_by_us = False
     prepared: set[str] | None = None  # statements known by SQL's PREPARE; None where that would leak
     watch: StatementWatch | None = None  # while a handler has it
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
         if LEAKS_CANCELLATIONS:
-            await outlast_cancellation(self)
-        if self._along and not args:
-            query = f"{query.rstrip('; ')}; {self._along}"
-            self._along = ""
+            await wait_for_cancellation(self)
+        if self._appended_sql and not args:
+            query = f"{query.rstrip('; ')}; {self._appended_sql}"
+            self._appended_sql = ""
         if self.watch is None or args:
-            self.answered = await super().execute(query, *args, timeout=timeout)
-            return self.answered
+            self.last_status = await super().execute(query, *args, timeout=timeout)
+            return self.last_status
         query = self.watch.cleaned(query, scripts=True)
         try:
             with self.watch.statement(query):
-                self.answered = await super().execute(query, timeout=timeout)
+                self.last_status = await super().execute(query, timeout=timeout)
         except asyncpg.InvalidTextRepresentationError as error:
-            if NOT_YOURS not in str(error):
+            if COMMIT_FORBIDDEN not in str(error):
                 raise
-            self.answered = "ROLLBACK"  # as for any commit that cannot succeed; the next use is refused
-        return self.answered
+            self.last_status = "ROLLBACK"  # as for any commit that cannot succeed; the next use is refused
+        return self.last_status
 
     async def _do_execute(self, *args: object, **options: object) -> object:
         """Every statement with arguments passes here. If the connection is terminated between preparing and executing
         it, asyncpg uses the protocol that it has just dropped."""
         if LEAKS_CANCELLATIONS:
-            await outlast_cancellation(self)
+            await wait_for_cancellation(self)
         try:
             with nullcontext() if self.watch is None else self.watch.statement():
                 return await super()._do_execute(*args, **options)  # type: ignore[misc]
@@ -155,7 +156,7 @@ class Session(asyncpg.Connection):
     def terminate(self) -> None:
         """See `asyncpg.Connection.terminate`."""
         if not self.is_closed():
-            self._is_given_up = True
+            self._was_closed_by_us = True
             if self.on_terminate is not None:
                 self.on_terminate(self.get_server_pid())
         super().terminate()
@@ -163,8 +164,8 @@ class Session(asyncpg.Connection):
     async def close(self, *, timeout: float | None = None) -> None:
         """See `asyncpg.Connection.close`."""
         if not self.is_closed():
-            self._is_given_up = True
-        # While a cancellation has no answer, asyncpg 0.31 ignores the timeout, and later leaves its socket open.
+            self._was_closed_by_us = True
+        # While a cancellation has no reply, asyncpg 0.31 ignores the timeout, and later leaves its socket open.
         try:
             async with asyncio.timeout(timeout):
                 await super().close(timeout=timeout)
@@ -174,45 +175,47 @@ class Session(asyncpg.Connection):
             raise
 
     @property
-    def state(self) -> State:
+    def state(self) -> ConnectionState:
         """See `ServerWatch`."""
         if not self.is_closed():
             return "open"
-        return "closed" if self._is_given_up else "lost"
+        return "closed" if self._was_closed_by_us else "lost"
 
     def current_wait(self) -> object:
         """Return what identifies the statement that waits for the server, or None. `SilenceCheck` compares it."""
-        return pending_answer(self)
+        return pending_reply(self)
 
-    def send_along(self, sql: str) -> None:
+    def append_to_next_command(self, sql: str) -> None:
         """Send `sql` together with the next command that has no arguments, in the same round trip."""
-        self._along = sql
+        self._appended_sql = sql
 
-    def restoring(self) -> str:
+    def restore_settings_sql(self) -> str:
         """Return SQL that restores the user's settings for the rest of the transaction."""
-        values = (f"set_config('{n}', '{_escaped(v)}', true)" for n, v in zip(*self.of_role, strict=True))
+        values = (
+            f"set_config('{name}', '{_escaped(value)}', true)" for name, value in zip(*self.user_settings, strict=True)
+        )
         return f"select {', '.join(values)}"
 
-    async def learn_role(self) -> None:
+    async def read_user_settings(self) -> None:
         """Read the user's own settings."""
-        names = list(STATEMENT)
-        ((values, limits),) = await self.fetch(_ASK, names)
-        self.of_role = names, values
-        self.limits = {name: ms / 1000 for name, ms in zip(_LIMITS, limits, strict=True) if ms}
+        names = list(STATEMENT_SETTINGS)
+        ((values, limits),) = await self.fetch(_READ_USER_SETTINGS, names)
+        self.user_settings = names, values
+        self.limits = {name: ms / 1000 for name, ms in zip(_TIME_LIMITS, limits, strict=True) if ms}
 
 
-async def limits_of(link: Pooled) -> dict[str, float]:
+async def read_time_limits(link: Pooled) -> dict[str, float]:
     """Return the time limits of an ORM's session, in seconds by name. A pooler needs a transaction for the query."""
     is_idle = not link.is_in_transaction()
     if is_idle:
         await link.execute("begin")
-    rows = await link.fetch(_ASK_LIMITS)
+    rows = await link.fetch(_READ_TIME_LIMITS)
     if is_idle:
         await link.execute("rollback")
     return {name: ms / 1000 for name, ms in rows if ms}
 
 
-def handler_cut(error: object) -> BrokerUnavailable:
+def handler_connection_lost(error: object) -> BrokerUnavailable:
     """Return the error for a handler whose connection was lost during one of its statements."""
     return BrokerUnavailable(f"Postgres: the connection of a handler's transaction was lost: {error}")
 
@@ -221,23 +224,28 @@ Pooled: TypeAlias = Session
 """A connection from the handlers' pool. The pool lends a proxy that behaves like the connection."""
 
 
-async def open_session(connection: asyncpg.Connection, settings: Mapping[str, str]) -> None:
+async def initialize_session(connection: asyncpg.Connection, settings: Mapping[str, str]) -> None:
     """Set parameters of a new session, in one round trip. Names and values must be trusted."""
-    both = {**EVERYWHERE, **settings}
+    all_settings = {**TCP_SETTINGS, **settings}
+    # Only sessions for our own statements have the planner's settings.
     optional = [CONNECTION_CHECK] + ([NO_TRANSACTION_TIMEOUT] if "enable_seqscan" in settings else [])
-    known = [f"set {name} = '{value}'" for name, value in both.items()]
-    await connection.execute("; ".join([*map(_if_known, optional), *known]))
+    required = [f"set {name} = '{value}'" for name, value in all_settings.items()]
+    await connection.execute("; ".join([*map(_set_if_supported, optional), *required]))
 
 
-async def begin(connection: Pooled, isolation: Isolation, settings: str = "") -> Transaction:
-    """Begin a handler's transaction, with our settings or with the SQL `settings`. The user's have to be restored."""
+async def begin_transaction(connection: Pooled, isolation: Isolation, settings: str = "") -> Transaction:
+    """Begin a handler's transaction, with our settings or with the SQL `settings`.
+
+    The caller has to restore the user's settings.
+    """
     transaction = connection.transaction(isolation=isolation)
-    connection.send_along(settings or statement_settings())
+    connection.append_to_next_command(settings or statement_settings_sql())
     await transaction.start()
     return transaction
 
 
-def _if_known(setting: str) -> str:
+def _set_if_supported(setting: str) -> str:
+    """Return SQL that applies a setting, and does nothing on a server that does not support it."""
     return (
         f"do $$ begin set {setting}; "
         "exception when undefined_object or invalid_parameter_value or feature_not_supported then null; end $$"

@@ -5,7 +5,7 @@ Theory of operation
     served in their order, so a busy queue gets no more turns than any other.
 
     A statement that waits for a lock would keep its session from the others. So the server gives up after 10 ms, which
-    rolls the statement back, and it is repeated after a pause without a session. Slow work has a pool of its own, and
+    rolls the statement back, and it is repeated after a delay without a session. Slow work has a pool of its own, and
     waits on the server.
 """
 
@@ -20,20 +20,20 @@ from typing import TypeVar
 
 import asyncpg
 
-from streamfw.brokerkit.leases.pace import Pace
+from streamfw.brokerkit.leases.pace import RenewalTimeouts
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
-from streamfw_postgres.errors import DRIVER_ERRORS, is_locked
+from streamfw_postgres.errors import DRIVER_ERRORS, is_lock_timeout
 
 from .deadline import Deadline
 from .dedicated import Connector, DedicatedConnection
-from .pooler import configure, local
+from .pooler import apply_settings, set_local_sql
 from .settings import Session, own_settings
 
 T = TypeVar("T")
-_LOCK_TIMEOUT = "10"  # milliseconds
-_LINGER = 1.0  # seconds until an unused session beyond the size is closed
-_MOST_STRETCH = 64.0
-_FEWER = 5.0  # seconds that a pool makes do with its sessions when the server has refused another one
+_SHORT_LOCK_TIMEOUT = "10"  # milliseconds
+_SURPLUS_IDLE_SECONDS = 1.0  # until an unused session beyond the size is closed
+_MAX_TIMEOUT_FACTOR = 64.0
+_SHRINK_SECONDS = 5.0  # for so long, a pool makes do with its sessions after the server has refused another one
 
 
 def _terminate(session: Session) -> None:
@@ -41,170 +41,188 @@ def _terminate(session: Session) -> None:
 
 
 class SessionPool:
-    """At most `size` sessions, beside those that are lent. They open when needed. `timeout`: seconds per statement.
+    """A pool of at most `size` sessions, beside those that are lent. They open when needed.
 
-    `for_users`: they work on a service's tables. So they keep its ``search_path``, and plan with the current sizes.
+    A session is *acquired* for one call, or *lent* for a transaction. `timeout`: seconds per statement.
+
+    `for_own_tables`: the sessions work on a service's own tables. So they keep its ``search_path``, and plan with the
+    current sizes.
     """
 
-    def __init__(self, name: str, connect: Connector, size: int, timeout: float, for_users: bool = False) -> None:
+    def __init__(self, name: str, connect: Connector, size: int, timeout: float, for_own_tables: bool = False) -> None:
         self.name = name
         self.connect = connect
         self.timeout = timeout
-        self._size = size
-        self._for_users = for_users
-        self.impatient = {**self.own(timeout), "lock_timeout": _LOCK_TIMEOUT}
-        self.settings: dict[Session, Mapping[str, str]] = {}
+        self._size = size  # 1 after `share_one_session`
+        self._for_own_tables = for_own_tables
+        self.short_lock_settings = {**self.settings_for(timeout), "lock_timeout": _SHORT_LOCK_TIMEOUT}
+        self.settings_by_session: dict[Session, Mapping[str, str]] = {}
         """All sessions, with their current settings."""
-        self.lent = 0
-        self.statements = 0
-        self._withheld = 0
-        self.stretch = 1.0
+        self.lent_count = 0  # includes the loans that still wait for their session
+        self.statements = 0  # counts the calls of all its `SharedConnection`s
+        self._withheld_slots = 0  # by how many the pool has shrunk, because the server refused sessions
+        self.timeout_factor = 1.0
         """Factor on time limits below `timeout`. A new session needs several round trips to prepare a statement. If
         those took too long each time, no session would ever get that far."""
-        self.pace = Pace()
-        self._turns = asyncio.Semaphore(size)
-        self._idle: dict[Session, float] = {}
-        self._trimming: asyncio.TimerHandle | None = None
-        self._closed = False
+        self.pace = RenewalTimeouts()
+        self._slots = asyncio.Semaphore(size)
+        self._idle: dict[Session, float] = {}  # the unused sessions, each with the monotonic time of its return
+        self._trim_timer: asyncio.TimerHandle | None = None  # runs while there are more sessions than `size`
+        self._is_closed = False  # set by `close`
 
     def share_one_session(self, *others: SessionPool) -> None:
         """Let this pool and `others` have one session together. None of them has been used yet."""
-        turns = asyncio.Semaphore(1)
+        slots = asyncio.Semaphore(1)
         for pool in (self, *others):
             pool._size = 1
-            pool._turns = turns
+            pool._slots = slots
             pool._idle = self._idle
-            pool.settings = self.settings
+            pool.settings_by_session = self.settings_by_session
 
-    def own(self, timeout: float) -> dict[str, str]:
+    def settings_for(self, timeout: float) -> dict[str, str]:
         """Return the settings for statements that have `timeout` seconds each."""
         settings = own_settings(timeout)
-        if self._for_users:
+        if self._for_own_tables:
             del settings["search_path"]
             settings["plan_cache_mode"] = "force_custom_plan"
         return settings
 
     async def acquire(self, seconds: float) -> Session:
-        """Take a session, after at most `seconds` behind others. Raises `BrokerError`."""
+        """Take a session, after waiting at most `seconds` behind others. Raises `BrokerError`.
+
+        If the server refuses a new session and the pool has others, it shrinks for a while, and the caller waits for
+        one of those.
+        """
         while True:
-            await (self._wait(seconds) if self._turns.locked() else self._turns.acquire())
+            await (self._wait_for_slot(seconds) if self._slots.locked() else self._slots.acquire())
             try:
-                return await self._session()
+                return await self._take_or_connect()
             except BaseException as error:
-                others = len(self.settings) > self.lent and self._withheld < self._size - 1
-                if not (others and isinstance(error.__cause__, asyncpg.PostgresError)):
-                    self._turns.release()
+                can_shrink = len(self.settings_by_session) > self.lent_count and self._withheld_slots < self._size - 1
+                if not (can_shrink and isinstance(error.__cause__, asyncpg.PostgresError)):
+                    self._slots.release()
                     raise
-            self._withheld += 1
-            asyncio.get_running_loop().call_later(_FEWER, self._grow)
+            self._withheld_slots += 1
+            asyncio.get_running_loop().call_later(_SHRINK_SECONDS, self._restore_slot)
 
-    def _grow(self) -> None:
-        self._withheld -= 1
-        self._turns.release()
+    def _restore_slot(self) -> None:
+        self._withheld_slots -= 1
+        self._slots.release()
 
-    async def _wait(self, seconds: float) -> None:
+    async def _wait_for_slot(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
-                await self._turns.acquire()
+                await self._slots.acquire()
         except TimeoutError:
             raise BrokerUnavailable(
                 f"Postgres: {self.name}: no answer to earlier statements for {seconds:g} s"
             ) from None
 
-    async def _session(self) -> Session:
+    async def _take_or_connect(self) -> Session:
         while self._idle:
             session, _ = self._idle.popitem()
             if not session.is_closed():
                 return session
-            self._end(session)
-        if not self._closed:
-            session = await self.pace.connect(partial(self.connect, self.name, self.impatient), _terminate)
-            self.settings[session] = self.impatient
-        if self._closed:
+            self._end_session(session)
+        if not self._is_closed:
+            session = await self.pace.connect(partial(self.connect, self.name, self.short_lock_settings), _terminate)
+            self.settings_by_session[session] = self.short_lock_settings
+        if self._is_closed:
             self.close()
             raise BrokerClosed("the connection to Postgres was closed")
         return session
 
     def release(self, session: Session) -> None:
         """Return an acquired session."""
-        self._keep(session)
-        self._turns.release()
+        self._keep_or_end(session)
+        self._slots.release()
 
     async def lend(self) -> Session:
         """Take a session for a transaction. The pool may replace it meanwhile. Raises `BrokerError`."""
-        self.lent += 1
+        self.lent_count += 1
         try:
             session = await self.acquire(self.timeout)
         except BaseException:
-            self.lent -= 1
+            self.lent_count -= 1
             raise
-        self._turns.release()
+        self._slots.release()
         return session
 
-    def take_back(self, session: Session) -> None:
+    def return_lent(self, session: Session) -> None:
         """Return a lent session."""
-        self.lent -= 1
-        self._keep(session)
-        if self._trimming is None:
+        self.lent_count -= 1
+        self._keep_or_end(session)
+        if self._trim_timer is None:
             self._trim()
 
-    def _keep(self, session: Session) -> None:
+    def _keep_or_end(self, session: Session) -> None:
         if session.is_closed() or session.is_in_transaction():
-            self._end(session)
+            self._end_session(session)
         else:
             self._idle[session] = time.monotonic()
 
     def _trim(self) -> None:
+        """Close idle sessions beyond the size, and repeat that as long as there are too many."""
         for session, since in list(self._idle.items()):
-            if len(self.settings) - self.lent > self._size and time.monotonic() - since >= _LINGER:
-                self._end(session)
-        surplus = len(self.settings) > self._size
-        self._trimming = asyncio.get_running_loop().call_later(_LINGER, self._trim) if surplus else None
+            if (
+                len(self.settings_by_session) - self.lent_count > self._size
+                and time.monotonic() - since >= _SURPLUS_IDLE_SECONDS
+            ):
+                self._end_session(session)
+        has_surplus = len(self.settings_by_session) > self._size
+        self._trim_timer = (
+            asyncio.get_running_loop().call_later(_SURPLUS_IDLE_SECONDS, self._trim) if has_surplus else None
+        )
 
-    def _end(self, session: Session) -> None:
+    def _end_session(self, session: Session) -> None:
         self._idle.pop(session, None)
-        self.settings.pop(session, None)
+        self.settings_by_session.pop(session, None)
         session.terminate()
 
     def end_idle(self) -> None:
         """Close the sessions that are not in use."""
         for session in list(self._idle):
-            self._end(session)
+            self._end_session(session)
 
     def close(self) -> None:
         """Close all sessions for good."""
-        self._closed = True
-        for session in list(self.settings):
-            self._end(session)
+        self._is_closed = True
+        for session in list(self.settings_by_session):
+            self._end_session(session)
 
 
 class SharedConnection(DedicatedConnection):
-    """Has a session for the length of each call.
+    """A connection that takes a session from a pool for the length of each call.
 
     - `timeout`: seconds for slow work, which waits for locks on the server, as `run` always does.
-    - `patience`: seconds for which other statements are repeated behind a lock.
-    - `took`: seconds of the last call, without waiting for a session.
+    - `lock_wait`: seconds for which other statements are repeated behind a lock.
+    - `last_duration`: seconds of the last call, without waiting for a session.
     """
 
-    __slots__ = ("_patience", "_pool", "_usual", "took")
+    __slots__ = ("_call_settings", "_lock_wait", "_pool", "last_duration")
 
     def __init__(
-        self, name: str, pool: SessionPool, timeout: float | None = None, patience: float = float("inf")
+        self, name: str, pool: SessionPool, timeout: float | None = None, lock_wait: float = float("inf")
     ) -> None:
         super().__init__(name, pool.connect, timeout or pool.timeout)
         self._pool = pool
-        self._session = pool.own(self._timeout)
-        self._usual = pool.impatient if timeout is None else self._session
-        self._patience = patience if timeout is None else 0.0
-        self.took = 0.0
+        self._session_settings = pool.settings_for(self._timeout)
+        # For all calls except `run`.
+        self._call_settings = pool.short_lock_settings if timeout is None else self._session_settings
+        self._lock_wait = lock_wait if timeout is None else 0.0
+        self.last_duration = 0.0
 
-    def serve(self, term: float) -> None:
-        """Note that this role renews leases with this term. Other roles must not keep the pool's sessions from it, so
-        the `Pace` applies to them too."""
-        self._pool.pace.serve(term)
+    def register_lease(self, term: float) -> None:
+        """Record that this connection renews leases of `term` seconds.
 
-    def another(self) -> SharedConnection:
-        """Return one for short statements of the same purpose, whose calls do not wait for those of this one."""
+        Other connections must not keep the pool's sessions from it, so the `RenewalTimeouts` applies to them too.
+        """
+        self._pool.pace.add_term(term)
+
+    def new_sibling(self) -> SharedConnection:
+        """Return a new connection for short statements of the same purpose, whose calls do not wait for those of this
+        one.
+        """
         return SharedConnection(self._name, self._pool)
 
     async def connect(self) -> None:
@@ -214,100 +232,112 @@ class SharedConnection(DedicatedConnection):
 
     async def _run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         async with self._lock:
-            return await self._once(work, timeout, self._session)
+            return await self._call_once(work, timeout, self._session_settings)
 
     async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+        """Run `work`, and repeat it with a backoff while it fails on a lock."""
         async with self._lock:
-            began = time.monotonic()
-            pause = 0.01
+            started_at = time.monotonic()
+            backoff = 0.01
             while True:
                 try:
-                    return await self._once(work, timeout, self._usual)
+                    return await self._call_once(work, timeout, self._call_settings)
                 except BrokerError as error:
-                    left = began + min(self._patience, 0.8 * (timeout or self._timeout)) - time.monotonic()
-                    if not is_locked(error) or left <= 0:
+                    seconds_left = (
+                        started_at + min(self._lock_wait, 0.8 * (timeout or self._timeout)) - time.monotonic()
+                    )
+                    if not is_lock_timeout(error) or seconds_left <= 0:
                         raise
-                await asyncio.sleep(min(left, pause * random.uniform(0.5, 1.0)))
-                pause = min(3 * pause, 0.5)
+                await asyncio.sleep(min(seconds_left, backoff * random.uniform(0.5, 1.0)))
+                backoff = min(3 * backoff, 0.5)
 
-    async def _once(
+    async def _call_once(
         self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None, settings: Mapping[str, str]
     ) -> T:
+        """Run `work` once, on a session of the pool that has these `settings`."""
         pool = self._pool
         self._check_open()
-        timeout = timeout and max(timeout, min(timeout * pool.stretch, pool.timeout))
-        if (silence := pool.pace.silence * pool.stretch) < (timeout or self._timeout) and settings is pool.impatient:
-            timeout = silence
+        timeout = timeout and max(timeout, min(timeout * pool.timeout_factor, pool.timeout))
+        if (max_silence := pool.pace.reply_timeout * pool.timeout_factor) < (
+            timeout or self._timeout
+        ) and settings is pool.short_lock_settings:
+            timeout = max_silence
         session = await pool.acquire(self._timeout)
         timer = Deadline(timeout or self._timeout, partial(self._expire, session))
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             self._check_open()
             self.pid = session.get_server_pid()
             self._connection = session
-            self._expired = False
-            if pool.settings[session] is not settings and pool.settings[session] != settings:
-                pool.settings[session] = {}
-                await configure(session, settings)
-                pool.settings[session] = settings
+            self._has_timed_out = False
+            if pool.settings_by_session[session] is not settings and pool.settings_by_session[session] != settings:
+                pool.settings_by_session[session] = {}  # unknown, in case the next line fails
+                await apply_settings(session, settings)
+                pool.settings_by_session[session] = settings
             self.statements += 1
             pool.statements += 1
             result = await work(session)
-            if pool.stretch > 1:
-                pool.stretch = max(1.0, 0.9 * pool.stretch)
+            if pool.timeout_factor > 1:
+                pool.timeout_factor = max(1.0, 0.9 * pool.timeout_factor)
             return result
         except DRIVER_ERRORS as error:
-            if self._expired:
-                pool.stretch = min(2 * pool.stretch, _MOST_STRETCH)
-                pool.pace.failing = True
-            if self._expired or isinstance(error, asyncpg.ReadOnlySQLTransactionError):
+            if self._has_timed_out:
+                pool.timeout_factor = min(2 * pool.timeout_factor, _MAX_TIMEOUT_FACTOR)
+                pool.pace.is_failing = True
+            if self._has_timed_out or isinstance(error, asyncpg.ReadOnlySQLTransactionError):
                 pool.end_idle()  # they lead to the same server
-            raise self._error(error, timeout) from error
+            raise self._to_broker_error(error, timeout) from error
         except asyncio.CancelledError:
             session.terminate()  # or the next caller would wait for the cancellation, and might be hit by it
             raise
         finally:
             timer.cancel()
             self._connection = None
-            self.took = time.monotonic() - began
+            self.last_duration = time.monotonic() - started_at
             pool.release(session)
 
 
 class BorrowedConnection(DedicatedConnection):
-    """Keeps a session of the pool from a call until `give_back`. Each transaction has to begin with `settings`."""
+    """A connection that keeps a session of the pool from a call until `return_session`.
 
-    __slots__ = ("_pool", "_settings")
+    Each transaction has to begin with `settings_sql`.
+    """
+
+    __slots__ = ("_pool", "_settings_sql")
 
     def __init__(self, name: str, pool: SessionPool, session: dict[str, str]) -> None:
         super().__init__(name, self._borrow, pool.timeout, session)
         self._pool = pool
-        differing = {name: value for name, value in self._session.items() if pool.impatient.get(name) != value}
-        self._settings = local(differing), local(self._session)
+        differing = {
+            name: value for name, value in self._session_settings.items() if pool.short_lock_settings.get(name) != value
+        }
+        # For a direct session, and for one behind a pooler.
+        self._settings_sql = set_local_sql(differing), set_local_sql(self._session_settings)
 
     @property
     def has_session(self) -> bool:
-        """True from a call until `give_back`."""
+        """True from a call until `return_session`."""
         return self._connection is not None
 
     @property
-    def settings(self) -> str:
+    def settings_sql(self) -> str:
         """SQL with the settings that its session lacks."""
-        return self._settings[self._connection is not None and self._connection.pooled]
+        return self._settings_sql[self._connection is not None and self._connection.pooled]
 
     async def _borrow(self, _name: str, _settings: Mapping[str, str]) -> Session:
-        self.give_back()  # a lost one
+        self.return_session()  # a lost one
         return await self._pool.lend()
 
-    def give_back(self) -> None:
+    def return_session(self) -> None:
         """Return the session. It is closed if it is still in use."""
         if self._lock.locked():
             self.terminate()
         session = self._connection
         self._connection = None
         if session is not None:
-            self._pool.take_back(session)
+            self._pool.return_lent(session)
 
     async def close(self, seconds: float = 2.0) -> None:
         """See `DedicatedConnection.close`."""
-        self._closed = True
-        self.give_back()
+        self._is_closed = True
+        self.return_session()

@@ -1,7 +1,8 @@
-"""Asks the server about a session whose statement has no answer.
+"""Finds out whether the server still works on a statement that has no reply, and ends the session if it does not. Such
+a session is *silent*.
 
 A pooler makes the process id up. There, a handler's transaction holds an advisory lock as its *mark*, which the server
-lists with the real id. Of another user's session, the server only tells whether it exists, unless the broker's user has
+lists with the real id. Of another user's session, the server only shows whether it exists, unless the broker's user has
 ``pg_read_all_stats``. A ``copy`` that has begun counts as active for as long as the server has its session.
 """
 
@@ -20,16 +21,18 @@ from .settings import Pooled
 log = logging.getLogger("streamfw.postgres")
 # $1 pid, $2 seconds. No row: after a failover, the server has no such session, or a newer one with that number. The
 # state of another user's session is null.
-_IDLE: Final = """
+_IS_IDLE: Final = """
 select state like 'idle%' and state_change < now() - $2::float8 / 2 * interval '1 s' from pg_stat_activity
 where pid = $1 and datname = current_database()
   and (backend_start < now() - $2::float8 * interval '1 s') is not false"""
-_END: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = $1 and state like 'idle in tr%'"
-_MARKED: Final = "select pid from pg_locks where locktype = 'advisory' and (classid, objid, objsubid) = (7379, $1, 2)"
+_TERMINATE: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = $1 and state like 'idle in tr%'"
+_PID_OF_MARK: Final = (
+    "select pid from pg_locks where locktype = 'advisory' and (classid, objid, objsubid) = (7379, $1, 2)"
+)
 
 
-class Mark(NamedTuple):
-    """Tells the transactions of `link` from all others. `salt` tells its process from others."""
+class TransactionMark(NamedTuple):
+    """An advisory lock that identifies the transactions of the connection `link`. `salt` differs between processes."""
 
     link: object
     salt: int
@@ -50,28 +53,36 @@ async def has_real_pid(link: Pooled) -> bool:
     return await link.execute(f"select where pg_catalog.pg_backend_pid() = {link.get_server_pid()}") == "SELECT 1"
 
 
-async def end_abandoned(connect: Connector, timeout: float, session: int | Mark, abandoned_at: float) -> bool:
+async def end_abandoned(
+    connect: Connector, timeout: float, session: int | TransactionMark, abandoned_at: float
+) -> bool:
     """Like `end_if_silent`, for a connection that we have closed. A proxy may answer its keepalive probes for ever."""
     return await end_if_silent(connect, timeout, session, lambda: True, time.monotonic() - abandoned_at)
 
 
 async def end_if_silent(
-    connect: Connector, timeout: float, session: int | Mark, still_waits: Callable[[], bool], late: float = 0.0
+    connect: Connector,
+    timeout: float,
+    session: int | TransactionMark,
+    still_waits: Callable[[], bool],
+    extra_seconds: float = 0.0,
 ) -> bool:
-    """Return whether the server does not work on the statement that has waited for `timeout` seconds. Then its session
-    is ended, because it would keep its locks. `session`: its process id or mark. `late`: further seconds since then.
-    Raises `BrokerError`."""
-    asking = DedicatedConnection("asking about a silent connection", connect, timeout)
+    """End a session if the server does not work on its statement, and return whether that was so.
+
+    The statement has waited for `timeout` seconds, and `extra_seconds` since then. A silent session would keep its
+    locks. `session` is its process id or its mark. Raises `BrokerError`.
+    """
+    connection = DedicatedConnection("asking about a silent connection", connect, timeout)
     try:
-        pid = await asking.value(_MARKED, session.key) if isinstance(session, Mark) else session
-        rows = await asking.fetch(_IDLE, pid, timeout + late)
+        pid = await connection.value(_PID_OF_MARK, session.key) if isinstance(session, TransactionMark) else session
+        rows = await connection.fetch(_IS_IDLE, pid, timeout + extra_seconds)
         if not still_waits() or (rows and not rows[0][0]):
             return False
         if rows:
             try:
-                await asking.fetch(_END, pid)
+                await connection.fetch(_TERMINATE, pid)
             except BrokerRefused as error:
                 log.warning("a silent session keeps its locks: run `select pg_terminate_backend(%d)` (%s)", pid, error)
         return True
     finally:
-        await asking.close()
+        await connection.close()

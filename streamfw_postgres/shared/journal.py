@@ -1,4 +1,7 @@
-"""The journal of one group in Postgres."""
+"""The journal of one group in Postgres: the append-only record from which shared readers learn its claims and progress.
+
+The module `tables` explains the routines in the database.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import Journal, Tail
-from streamfw_postgres.log.table import LogHost, statement
+from streamfw_postgres.log.table import LogHost, cached_with_schema
 
 _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"
 _READ = "select times, unseen from {schema}.journal_add($1, $2, $3, $4)"
@@ -15,52 +18,53 @@ _SNAPSHOTS = "select number, at, data from {schema}.journal_snapshot where journ
 # Each subscriber has a row under the negative id of its journal, where `at` is the end of its presence. A table of its
 # own would need a migration and new grants. $1 journal, $2 subscriber, $3 seconds. Counts the other subscribers.
 _NOW = "(date_part('epoch', statement_timestamp()) * 1000000)::bigint"
-_OTHERS = "from {schema}.journal_row where journal = -$1::int and number <> $2"
+_FROM_OTHERS = "from {schema}.journal_row where journal = -$1::int and number <> $2"
 _ATTEND = f"""
 with expired as (
   delete from {{schema}}.journal_row
-  where journal = -$1::int and number = any(array(select number {_OTHERS} and at < {_NOW} for update skip locked)))
+  where journal = -$1::int and number = any(array(select number {_FROM_OTHERS} and at < {_NOW} for update skip locked)))
 insert into {{schema}}.journal_row (number, at, journal, data)
 select $2, {_NOW} + ($3::float8 * 1000000)::bigint, -id, '' from {{schema}}.journal where id = $1
 on conflict (journal, number) do update set at = excluded.at
-returning (select count(*) {_OTHERS} and at > {_NOW})"""
+returning (select count(*) {_FROM_OTHERS} and at > {_NOW})"""
 _ATTENDANCE = f"""
 select count(*) filter (where at > {_NOW}), greatest(0, {_NOW} - max(at)) / 1e6::float8
 from {{schema}}.journal_row where journal = -$1::int having count(*) > 0"""
+# $1 log, $2 group, or null for all.
 DROP_JOURNALS = """
 with j as (select id from {schema}.journal where log = $1 and ($2::text is null or grp = $2)),
 absent as (delete from {schema}.journal_row where journal = any(array(select -id from j)))
 select id, {schema}.journal_drop(id) from j"""
 
 
-def channel_of_journal(number: int) -> str:
+def channel_of_journal(journal_id: int) -> str:
     """Return the name under which the readers of a journal are woken."""
-    return f"streamfw.journal.{number}"
+    return f"streamfw.journal.{journal_id}"
 
 
 class PostgresJournal(Journal):
-    """See `Journal`."""
+    """Appends to one journal and reads it, and records which readers are present. See `Journal`."""
 
-    def __init__(self, host: LogHost, number: int, group: str) -> None:
+    def __init__(self, host: LogHost, journal_id: int, group: str) -> None:
         self._host = host
-        self._id = number
+        self._id = journal_id
         self._group = group
-        self._role = host.shared("using a journal")
+        self._connection = host.shared("using a journal")
         self._schema = host.settings.schema
         self.poll = host.settings.poll
         self._unwatch: Callable[[], None] = lambda: None
 
     def serve(self, term: float) -> None:
-        self._role.serve(term)
+        self._connection.register_lease(term)
 
     def watch(self, changed: Callable[[], None]) -> None:
         self._unwatch = self._host.watch(channel_of_journal(self._id), changed)
 
     def notify(self) -> None:
-        self._host.available(channel_of_journal(self._id))
+        self._host.notify_available(channel_of_journal(self._id))
 
     async def snapshots(self) -> Sequence[tuple[int, int, bytes]]:
-        rows = await self._role.fetch(statement(_SNAPSHOTS, self._schema), self._id)
+        rows = await self._connection.fetch(cached_with_schema(_SNAPSHOTS, self._schema), self._id)
         if not rows:
             raise Removed(
                 f"Postgres: the shared group {self._group!r} was removed; restart its subscribers if it is needed"
@@ -68,21 +72,22 @@ class PostgresJournal(Journal):
         return [(number, at, data) for number, at, data in rows]
 
     async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
-        sql = statement(_READ if row is None else _APPEND, self._schema)
-        times, rows = await self._role.row(sql, self._id, seen, stamp, row)
+        sql = cached_with_schema(_READ if row is None else _APPEND, self._schema)
+        # A read also gets the present, as the last of `times`.
+        times, rows = await self._connection.row(sql, self._id, seen, stamp, row)
         if times is None:
             return None
         return Tail(times[:-1], rows, times[-1]) if row is None else Tail(times, [*rows, row], times[-1])
 
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
-        await self._role.fetch(statement(_SAVE, self._schema), self._id, seen, stamp, snapshot)
+        await self._connection.fetch(cached_with_schema(_SAVE, self._schema), self._id, seen, stamp, snapshot)
 
     async def attend(self, reader: int, seconds: float) -> int:
-        rows = await self._role.fetch(statement(_ATTEND, self._schema), self._id, reader, seconds)
+        rows = await self._connection.fetch(cached_with_schema(_ATTEND, self._schema), self._id, reader, seconds)
         return int(rows[0][0]) + (seconds > 0) if rows else 0
 
     async def attendance(self) -> tuple[int | None, float | None]:
-        rows = await self._role.fetch(statement(_ATTENDANCE, self._schema), self._id)
+        rows = await self._connection.fetch(cached_with_schema(_ATTENDANCE, self._schema), self._id)
         return (rows[0][0], rows[0][1]) if rows else (None, None)
 
     def close(self) -> None:

@@ -1,29 +1,35 @@
-"""The table of SQS queues, and its statements."""
+"""The migrations and the SQL of the table of SQS queues, which `store` uses.
+
+Each queue has a log table. Statements that are sent through `LogTable.fetch` get the log's id as $1.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.migrations import MigrationSeries
 
-SQS: Final = Part.read("sqs")
+SQS: Final = MigrationSeries.read("sqs")
 
-GET: Final = """
+# $1 name.
+GET_QUEUE: Final = """
 select l.id, l.name, cardinality(l.starts), l.intake, q.definition, q.start, coalesce(l.keep, 'infinity'),
   date_part('epoch', q.created_at), date_part('epoch', now())
 from {schema}.sqs_queue q join {schema}.log l on l.id = q.log where q.name = $1"""
 
-NAMES: Final = """
+# $1 prefix, $2 after, $3 limit, $4 dead-letter queue, $5 only moving ones.
+LIST_NAMES: Final = """
 select name from {schema}.sqs_queue
 where log is not null and starts_with(name, $1) and name > $2 and ($4::text is null or dead_letter = $4)
   and (moving or not $5)
 order by name limit $3"""
 
-TAKEN: Final = """
+# $1 name, $2 seconds for which a deleted queue keeps its name.
+IS_NAME_TAKEN: Final = """
 select from {schema}.sqs_queue where name = $1 and (log is not null or deleted_at > now() - $2 * interval '1 s')"""
 
 # $1 log, $2 name, $3 definition, $4 dead-letter queue, $5 retention.
-CREATE: Final = """
+CREATE_QUEUE: Final = """
 with made as (
   insert into {schema}.sqs_queue as q (log, name, definition, dead_letter) values ($1, $2, $3, $4)
   on conflict (name) do update
@@ -34,7 +40,7 @@ update {schema}.log set keep = $5 where id = (select log from made) and $5::floa
 
 # $1 log, $2 old and $3 new definition, $4 dead-letter queue, $5 moving, $6 retention, $7 old and new delay,
 # $8 a header of all that SQS sends to a FIFO queue. Messages of other publishers keep their own delay.
-SAVE: Final = """
+SAVE_DEFINITION: Final = """
 with saved as (
   update {schema}.sqs_queue set definition = $3, dead_letter = $4, moving = $5
   where log = (select id from {schema}.log_locked($1)) and definition = $2 returning log),
@@ -48,17 +54,17 @@ select from saved"""
 
 FORGET_TOKENS: Final = "delete from {schema}.log_once where log = (select id from {schema}.log_locked($1))"
 
-OTHER_GROUPS: Final = "select from {schema}.journal where log = 'log:' || $1::int and grp <> $2 limit 1"
+HAS_OTHER_GROUPS: Final = "select from {schema}.journal where log = 'log:' || $1::int and grp <> $2 limit 1"
 
-# $1 log, $2 group, $3 the queue's creation time. A server that has not heard of a deletion must not create the group
+# $1 log, $2 group, $3 the queue's creation time. A server that has not learnt of a deletion must not create the group
 # again, because the next queue of this name would inherit its messages.
-JOIN: Final = """
+JOIN_GROUP: Final = """
 with q as materialized (select from {schema}.sqs_queue where log = $1 and date_part('epoch', created_at) = $3 for share)
 select {schema}.journal_create('log:' || $1::int, $2) from q"""
 
 # $1 log, $2 the log stays, $3 group. If it stays, the group ends with the queue. `journal_create` also finds one that a
-# `JOIN` has just made. Otherwise the queue ends with its log, so an interrupted deletion can be repeated.
-DELETE: Final = """
+# `JOIN_GROUP` has just made. Otherwise the queue ends with its log, so an interrupted deletion can be repeated.
+DELETE_QUEUE: Final = """
 with forgotten as (
   delete from {schema}.sqs_queue q where log is null and deleted_at < now() - interval '1 hour'
     and not exists (select from {schema}.log l where l.name = q.name collate "default")),

@@ -1,4 +1,7 @@
-"""Lends the pool to handlers, and takes connections of ORMs on loan."""
+"""Lends the broker's pool to handlers, and checks the connections that ORMs supply for handlers' transactions.
+
+A *loan* is a transaction's connection while an ORM uses it. A *link* is that connection with the methods of asyncpg.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,11 @@ from .scripts import literal
 logger = logging.getLogger("streamfw.postgres")
 
 T = TypeVar("T")
-_LEVELS: Final[tuple[Isolation, ...]] = ("serializable", "repeatable_read", "read_committed")
-_IDENTITY: Final = "current_database() || ' ' || floor(extract(epoch from pg_postmaster_start_time()) * 1000)::bigint"
+# The strictest first.
+_ISOLATION_LEVELS: Final[tuple[Isolation, ...]] = ("serializable", "repeatable_read", "read_committed")
+_DATABASE_IDENTITY: Final = (
+    "current_database() || ' ' || floor(extract(epoch from pg_postmaster_start_time()) * 1000)::bigint"
+)
 
 
 class BlockingPool:
@@ -69,12 +75,13 @@ SyncPool: TypeAlias = Annotated[BlockingPool, Borrowed(blocking=True)]
 
 def link_of(loan: Loan, isolation: Isolation) -> tuple[Pooled, Isolation]:
     """Return the ORM's connection with the methods of asyncpg, and the stricter of the two isolation levels."""
-    link = _linked(loan.driver)
-    own = getattr(link, "isolation", loan.isolation)
-    return link, next(level for level in _LEVELS if level in (own, isolation))
+    link = _to_link(loan.driver)
+    orm_isolation = getattr(link, "isolation", loan.isolation)
+    return link, next(level for level in _ISOLATION_LEVELS if level in (orm_isolation, isolation))
 
 
-def _linked(driver: object) -> Pooled:
+def _to_link(driver: object) -> Pooled:
+    """Return a driver's connection with the methods of asyncpg. Raises `BrokerRefused` for an unknown driver."""
     if hasattr(driver, "pgconn"):
         from .psycopg import PsycopgLink
 
@@ -88,9 +95,9 @@ def orm_watch(pool: HandlerPool, lender: object) -> OrmWatch:
     """Return the watch for an ORM that lends a connection, or takes it back."""
 
     async def is_silent(driver: object, still_waits: Callable[[], bool]) -> bool:
-        return lender in pool.direct and await pool.is_silent(_linked(driver), None, still_waits)
+        return lender in pool.direct_lenders and await pool.is_silent(_to_link(driver), None, still_waits)
 
-    return OrmWatch(pool.silence, lambda driver: pool.abandon(_linked(driver)), is_silent)
+    return OrmWatch(pool.silence_check, lambda driver: pool.abandon(_to_link(driver)), is_silent)
 
 
 async def refuse_standby(loan: Loan, link: Pooled) -> None:
@@ -128,14 +135,14 @@ async def warn_of_weaker_isolation(link: Pooled, isolation: Isolation) -> None:
 
 async def require_same_database(link: Pooled, pool: HandlerPool) -> None:
     """Raise `BrokerRefused` if `link` leads to another database, where no relay or subscriber would see its rows."""
-    own = cast(Pooled, await pool.connect(False))
-    deadline = pool.deadline(own)
+    own_connection = cast(Pooled, await pool.connect(False))
+    deadline = pool.deadline(own_connection)
     try:
-        identity = await own.fetchval(f"select {_IDENTITY}")
+        identity = await own_connection.fetchval(f"select {_DATABASE_IDENTITY}")
     finally:
         deadline.cancel()
-        own.terminate()
-    if await link.execute(f"select where {_IDENTITY} = {literal(identity)}") != "SELECT 1":
+        own_connection.terminate()
+    if await link.execute(f"select where {_DATABASE_IDENTITY} = {literal(identity)}") != "SELECT 1":
         raise BrokerRefused(
             f"Postgres: the ORM's connection does not lead to the broker's database {identity.rpartition(' ')[0]!r}: "
             "give both the same one, or add the ORM's as a broker and name it, as in transactional='db'"

@@ -21,53 +21,57 @@ _PARAMETER: Final = re.compile(r"\$(\d+)")
 
 
 class PsycopgLink:
-    """Statements of a blocking connection run in a thread."""
+    """Wraps a psycopg connection, sync or async. Statements of a blocking connection run in a thread."""
 
     def __init__(self, driver: psycopg.Connection | psycopg.AsyncConnection) -> None:
         PSYCOPG.require()
         self._driver = driver
-        self._terminated = False
+        self._is_terminated = False
         self.isolation = driver.isolation_level.name.lower() if driver.isolation_level else None
 
     async def execute(self, sql: str, *values: object) -> str:
         """Return the status of the last statement."""
-        return (await self._run(sql, values, rows=False))[0]
+        return (await self._run(sql, values, wants_rows=False))[0]
 
     async def fetch(self, sql: str, *values: object) -> list[TupleRow]:
         """Return the rows."""
-        return (await self._run(sql, values, rows=True))[1]
+        return (await self._run(sql, values, wants_rows=True))[1]
 
     async def fetchval(self, sql: str, *values: object) -> object:
         """Return the first value, or None."""
         rows = await self.fetch(sql, *values)
         return rows[0][0] if rows else None
 
-    async def _run(self, sql: str, values: Sequence[object], rows: bool) -> tuple[str, list[TupleRow]]:
+    async def _run(self, sql: str, values: Sequence[object], wants_rows: bool) -> tuple[str, list[TupleRow]]:
+        """Execute SQL with ``$n`` parameters, and return its last status and its rows. Raises the errors of asyncpg."""
         driver = self._driver
-        named = {str(place): _plain(value) for place, value in enumerate(values, 1)} or None
+        parameters = {str(number): _with_uniform_numbers(value) for number, value in enumerate(values, 1)} or None
         text = _PARAMETER.sub(r"%(\1)s", sql.replace("%", "%%")) if values else sql
         autocommit = driver.autocommit
         force_autocommit(driver, True)  # otherwise psycopg sends a BEGIN of its own
         cursor: psycopg.Cursor | psycopg.AsyncCursor
         try:
             if isinstance(driver, psycopg.AsyncConnection):
-                cursor = await psycopg.AsyncCursor(driver, row_factory=tuple_row).execute(text, named, prepare=False)
-                found = await cursor.fetchall() if rows and cursor.description else []
+                cursor = await psycopg.AsyncCursor(driver, row_factory=tuple_row).execute(
+                    text, parameters, prepare=False
+                )
+                rows = await cursor.fetchall() if wants_rows and cursor.description else []
             else:
                 blocking = psycopg.Cursor(driver, row_factory=tuple_row)
-                cursor = await in_thread(lambda: blocking.execute(text, named, prepare=False), self.terminate)
-                found = cursor.fetchall() if rows and cursor.description else []
+                cursor = await in_thread(lambda: blocking.execute(text, parameters, prepare=False), self.terminate)
+                rows = cursor.fetchall() if wants_rows and cursor.description else []
         except psycopg.Error as error:
+            # SQLSTATE: data exception, or connection failure.
             state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
             raise asyncpg.PostgresError.new({"C": state, "M": str(error)}) from error
         finally:
             force_autocommit(driver, autocommit)
         while cursor.nextset():
             pass
-        return cursor.statusmessage or "", found
+        return cursor.statusmessage or "", rows
 
     def report_waits(self, watch: StatementWatch) -> None:
-        """Let `watch` see each wait for the server, also that of a statement which passes the ORM by."""
+        """Let `watch` see each wait for the server, also that of a statement that bypasses the ORM."""
         watch.follow_driver(self._driver, "wait", blocking=isinstance(self._driver, psycopg.Connection))
 
     def is_in_transaction(self) -> bool:
@@ -80,17 +84,17 @@ class PsycopgLink:
 
     def is_closed(self) -> bool:
         """Return whether the connection has ended."""
-        return self._terminated or self._driver.closed
+        return self._is_terminated or self._driver.closed
 
     def terminate(self) -> None:
         """Shut the socket down. Closing the connection would free it under a thread that still uses it."""
-        self._terminated = True
-        with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._driver.fileno())) as twin:
-            twin.shutdown(socket.SHUT_RDWR)
+        self._is_terminated = True
+        with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._driver.fileno())) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
 
 
-def _plain(value: object) -> object:
-    """psycopg refuses an array with both ints and floats."""
+def _with_uniform_numbers(value: object) -> object:
+    """Convert a list that has a float to floats only, because psycopg refuses an array with both ints and floats."""
     if isinstance(value, list) and float in map(type, value):
-        return [None if one is None else float(one) for one in value]
+        return [None if number is None else float(number) for number in value]
     return value

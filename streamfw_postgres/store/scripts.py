@@ -1,7 +1,7 @@
-"""Several statements in one round trip.
+"""Sends several statements in one round trip, as a *script*.
 
-Only the simple query protocol takes several statements. It has no parameters, so values become literals, and of its
-answers asyncpg returns only the last status. ``PREPARE`` and ``EXECUTE`` keep the plans, where a session allows it.
+Only the simple query protocol takes several statements. It has no parameters, so values become literals, and asyncpg
+returns only the status of the last statement. ``PREPARE`` and ``EXECUTE`` keep the plans, where a session allows it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import asyncpg
 Statement: TypeAlias = str | tuple[str, Sequence[object]]
 """SQL, or SQL with the values of its parameters."""
 _PARAMETER: Final = re.compile(r"\$(\d+)")
-_ARRAY: Final = re.compile(r"\$\d+(::\w+\[\])")
+_ARRAY_PARAMETER: Final = re.compile(r"\$\d+(::\w+\[\])")
 
 
 def literal(value: object) -> str:
@@ -25,11 +25,11 @@ def literal(value: object) -> str:
     ``standard_conforming_strings``. Text must not contain NUL."""
     if value is None or type(value) is int:
         return "null" if value is None else f"'{value}'"
-    text = "{" + ",".join(map(_element, value)) + "}" if isinstance(value, list) else str(value)
+    text = "{" + ",".join(map(_array_element, value)) + "}" if isinstance(value, list) else str(value)
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _element(value: object) -> str:
+def _array_element(value: object) -> str:
     if isinstance(value, str):
         return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
     return "null" if value is None else str(value)
@@ -41,26 +41,29 @@ def run_script(
     """Run `script`, and return the status of its last statement. `prepared`: the statements that this session has
     prepared. None if it may be shared with other clients."""
     parts: list[str] = []
-    for place, one in enumerate(script):
-        if isinstance(one, str):
-            parts.append(one)
+    for index, statement in enumerate(script):
+        if isinstance(statement, str):
+            parts.append(statement)
         elif prepared is None:
-            parts.append(_filled(*one))
-        elif one[0] in prepared:
-            parts.append(f"execute {_name(one[0])}({','.join(map(literal, one[1]))})")
+            parts.append(_inline_values(*statement))
+        elif statement[0] in prepared:
+            parts.append(f"execute {_prepared_name(statement[0])}({','.join(map(literal, statement[1]))})")
         else:
-            return _prepare_first(connection, parts, one[0], script[place:], prepared)
+            return _prepare_first(connection, parts, statement[0], script[index:], prepared)
     return connection.execute(";".join(parts))
 
 
 async def _prepare_first(
-    connection: asyncpg.Connection, before: list[str], sql: str, script: Sequence[Statement], prepared: set[str]
+    connection: asyncpg.Connection, earlier_sql: list[str], sql: str, script: Sequence[Statement], prepared: set[str]
 ) -> str:
-    """`before` runs first, because it may set the role that has the rights for `sql`."""
+    """Prepare `sql`, and then run `script`, which begins with it.
+
+    `earlier_sql` runs first, because it may set the role that has the rights for `sql`.
+    """
     # The planner would plan every execution again if it could see how short the arrays are.
-    hidden = _ARRAY.sub(r"(select \g<0>)\1", sql)
+    with_hidden_arrays = _ARRAY_PARAMETER.sub(r"(select \g<0>)\1", sql)
     try:
-        await connection.execute(";".join([*before, f"prepare {_name(sql)} as {hidden}"]))
+        await connection.execute(";".join([*earlier_sql, f"prepare {_prepared_name(sql)} as {with_hidden_arrays}"]))
     except BaseException as error:
         if not isinstance(error, Exception):  # cancelled, so it may be prepared or not
             connection.terminate()
@@ -69,10 +72,10 @@ async def _prepare_first(
     return await run_script(connection, script, prepared)
 
 
-def _filled(sql: str, values: Sequence[object]) -> str:
-    return _PARAMETER.sub(lambda found: literal(values[int(found[1]) - 1]), sql)
+def _inline_values(sql: str, values: Sequence[object]) -> str:
+    return _PARAMETER.sub(lambda match: literal(values[int(match[1]) - 1]), sql)
 
 
 @lru_cache(maxsize=1024)
-def _name(sql: str) -> str:
+def _prepared_name(sql: str) -> str:
     return f"streamfw_{blake2b(sql.encode(), digest_size=8).hexdigest()}"

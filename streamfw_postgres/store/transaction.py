@@ -1,13 +1,14 @@
-"""A handler's transaction, in two round trips: each of ``BEGIN`` and ``COMMIT`` takes our statements along.
+"""A handler's transaction, in two round trips: our own statements are sent with ``BEGIN`` and ``COMMIT``.
 
 A transaction costs two round trips on top of the handler's statements and publishes. If n messages share it, each costs
 2 / n. With leases and a backlog, each commit begins the next transaction, which leaves one round trip. That needs a
-handler without ORM, order, limit, timeout, pooler or serializable isolation. Row locks add two round trips for
-the claim, and one with ``attempts=``. The inbox adds none if the message id is ASCII and the message is new.
+handler without ORM, order, limit, timeout, pooler or serializable isolation. Row locks add two round trips for the
+claim, and one with ``attempts=``. The inbox adds none if the message id is ASCII and the message is new.
 
 If the server limits the time of transactions, any connection that is lost after that time fails the attempt. The
 exception is a shutdown that the server reports, which asyncpg 0.31 does not pass on. With ``transactional="db"``, a
-handler that sets its isolation level turns off the protection against its own commit, with a warning.
+handler that sets its isolation level turns off the *guard*, with a warning. The guard is a cursor that makes a
+handler's own ``COMMIT`` fail.
 """
 
 from __future__ import annotations
@@ -29,33 +30,39 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Publi
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals
-from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
-from streamfw_postgres.publish.changes import Changes
-from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limits_of
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
+from streamfw_postgres.publish.changes import WaitingMessages
+from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended
+from streamfw_postgres.sessions.settings import (
+    COMMIT_FORBIDDEN,
+    Isolation,
+    Pooled,
+    handler_connection_lost,
+    read_time_limits,
+)
 from streamfw_postgres.sessions.silence import has_real_pid
 
 from .lending import link_of, orm_watch, refuse_standby, require_same_database, warn_of_weaker_isolation
 from .scripts import Statement, run_script
 
-_ENDED: Final = (
+_ENDED_BY_HANDLER: Final = (
     "Postgres: a handler's transaction was rolled back, or ended, within the handler: a statement of it failed and the "
     "handler went on (try it below a savepoint, db.transaction()), or it said commit or rollback itself"
 )
-# A handler's own COMMIT would store a part of its writes, and the end of its message. A commit evaluates this cursor
-# and fails, unless we have closed it. Closing fails in any other transaction, and in an aborted one.
-GUARD: Final = f"declare streamfw_guard cursor with hold for select pg_catalog.concat('{NOT_YOURS}')::int"
-UNGUARD: Final = "close streamfw_guard"
+# A handler's own COMMIT would store a part of its writes, and the settlement of its message. A commit evaluates this
+# cursor and fails, unless we have closed it. Closing fails in any other transaction, and in an aborted one.
+OPEN_GUARD: Final = f"declare streamfw_guard cursor with hold for select pg_catalog.concat('{COMMIT_FORBIDDEN}')::int"
+CLOSE_GUARD: Final = "close streamfw_guard"
 # Statements after the handler must not run under its `set local role`. An ORM may have set a role for its session.
-OWN_ROLE: Final = "set local role to default"
-_NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
-_NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
+RESET_ROLE: Final = "set local role to default"
+_SAVE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
+_RESTORE_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
 # A former primary may stay up, read-only. Only a new connection leads to its successor.
-_ROLLBACK_AND_ASK: Final = "rollback;select where pg_catalog.current_setting('transaction_read_only')::bool"
+_ROLLBACK_AND_CHECK_READ_ONLY: Final = "rollback;select where pg_catalog.current_setting('transaction_read_only')::bool"
 _IDLE_LIMIT: Final = "idle_in_transaction_session_timeout"
-_LONGEST_LIMIT: Final = 2_147_483.0  # seconds; the server takes milliseconds as an int4
-_SHUT_DOWN: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
-_SHUT_DOWN_TEXT: Final = "terminating connection due to administrator command"  # early psycopg 3.2 has no code for it
+_MAX_IDLE_SECONDS: Final = 2_147_483.0  # seconds; the server takes milliseconds as an int4
+_SHUTDOWN_CODES: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
+_SHUTDOWN_TEXT: Final = "terminating connection due to administrator command"  # early psycopg 3.2 has no code for it
 _SETS_ISOLATION: Final = (
     "Postgres: a handler sets the isolation of its transaction, so a handler's own commit cannot be prevented any "
     "more: set the broker's isolation= instead"
@@ -63,7 +70,7 @@ _SETS_ISOLATION: Final = (
 
 
 class Publisher(Protocol):
-    """See `TransactionPublisher`."""
+    """The methods of `TransactionPublisher` that a transaction uses to publish on its own connection."""
 
     schema: str
 
@@ -81,7 +88,7 @@ class Publisher(Protocol):
 
 
 class TransactionMarks(Protocol):
-    """See `EarlyMarks`."""
+    """The members of `EarlyMarks` that a transaction uses to write the inbox's marks together with ``BEGIN``."""
 
     statement: Statement
     are_new: bool
@@ -98,22 +105,26 @@ class TransactionMarks(Protocol):
 
 
 class PostgresUnit(UnitOfWork):
-    """The base of handlers' transactions. Our own statements go through `link`, whichever driver the handler has."""
+    """The base of handlers' transactions.
+
+    `link` is the connection beneath the handler's proxy or ORM. Our own statements go through it, whichever driver the
+    handler has.
+    """
 
     link: Pooled
     publishes = True
     _statements = ("publish", "emit", "fetch")
     _publisher: Publisher
     _pool: HandlerPool
-    _prepared: set[str] | None = None
-    _guarded = True
+    _prepared: set[str] | None = None  # the statements that the session has prepared; None if it must not prepare any
+    _is_guarded = True
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """See `UnitOfWork.execute`."""
         await self.fetch(sql, values)
 
     async def fetch(self, sql: str, values: Sequence[object]) -> object:
-        """Do the same, and return the statement's only value."""
+        """Execute a statement in the transaction, and return its only value."""
         await self.join()
         return await self._publisher.execute(self.link, sql, values)
 
@@ -125,46 +136,52 @@ class PostgresUnit(UnitOfWork):
         """See `UnitOfWork.emit`."""
         return await refusals(self, messages) or await self._publisher.emit(self.link, messages, group)
 
-    def _waiting_messages(self) -> Changes:
-        return Changes(self._publisher.schema, self.fetch)
+    def _unique_messages(self) -> WaitingMessages:
+        return WaitingMessages(self._publisher.schema, self.fetch)
 
     def _hand_over(self) -> None:
-        """Watch the statements from here on. A lost connection raises its own error."""
+        """Start watching the statements, because the handler gets the connection.
+
+        A lost connection raises its own error.
+        """
         link = self.link
         watch = StatementWatch() if self.loan is None else self.loan.watch
         self.watch = watch
         watch.is_open = lambda: link.is_closed() or link.is_in_transaction()
         if hasattr(link, "watch"):  # an ORM's own connection has none
             link.watch = watch
-        self._pool.watch(watch, link, self.terms.lender, is_marked=self._guarded)
+        self._pool.watch(watch, link, self.terms.lender, is_marked=self._is_guarded)
 
-    def _guard(self) -> list[str]:
-        """Return `GUARD`, and the mark that a transaction needs behind a pooler. Both count as its first query."""
-        return [*self._pool.marking(self.link, self.terms.lender), GUARD]
+    def _guard_statements(self) -> list[str]:
+        """Return `OPEN_GUARD`, and the mark that a transaction needs behind a pooler. Both count as its first query."""
+        return [*self._pool.mark_statements(self.link, self.terms.lender), OPEN_GUARD]
 
     async def _take_back(self) -> None:
-        """Wait for publishes that have begun, and stop watching."""
+        """Take the connection back from the handler: wait for publishes that have started, and stop watching."""
         try:
             await self._publisher.end()
         finally:
             if (watch := self.watch) is not None:
                 self.watch = None
                 watch.end()
-                self._pool.silence.remove(watch)
+                self._pool.silence_check.remove(watch)
                 if hasattr(self.link, "watch"):
                     self.link.watch = None
 
-    def _drop_outdated(self, error: BaseException | None) -> None:
-        """psycopg would keep a prepared statement that has become outdated, because it does not see our rollback."""
-        if error and is_outdated_plan(error.__cause__ or error) and hasattr(self.connection, "pgconn"):
-            end(self.link)
+    def _close_if_plan_outdated(self, error: BaseException | None) -> None:
+        """Close a connection of psycopg after an outdated plan.
 
-    async def _open_with(self, script: list[Statement]) -> None:
+        psycopg would keep the prepared statement that has become outdated, because it does not see our rollback.
+        """
+        if error and is_outdated_plan(error.__cause__ or error) and hasattr(self.connection, "pgconn"):
+            end_connection(self.link)
+
+    async def _run_with_marks(self, script: list[Statement]) -> None:
         """Run `script`, and write the marks of the inbox with it."""
         if self.terms.marks is not None:
             marks = cast(TransactionMarks, self.terms.marks)
-            marking = marks.unprepared() if self._prepared is None else marks.statement
-            await marks.written(await run_script(self.link, [*script, marking], self._prepared), self.link)
+            mark_statement = marks.unprepared() if self._prepared is None else marks.statement
+            await marks.written(await run_script(self.link, [*script, mark_statement], self._prepared), self.link)
         elif script:
             await run_script(self.link, script, self._prepared)
 
@@ -176,20 +193,20 @@ class PostgresUnit(UnitOfWork):
 class PooledTransaction(PostgresUnit):
     """A transaction on a connection of the handlers' pool or of an ORM, for a handler on any broker."""
 
-    _open = False
-    _committed = False
-    _takes_no_writes = False
-    _ends_last = False  # whether our statements follow the handler even if it is not shared
-    _limits: Mapping[str, float] = {}
+    _is_open = False
+    _is_committed = False
+    _is_read_only = False  # the rollback has found that the server is read-only
+    _writes_after_handler = False  # whether our statements follow the handler even if it is not shared
+    _limits: Mapping[str, float] = {}  # the session's time limits for transactions, in seconds by setting
 
-    def __init__(self, pool: HandlerPool, publisher: Publisher, home: object = None) -> None:
+    def __init__(self, pool: HandlerPool, publisher: Publisher, broker_connection: object = None) -> None:
         self._pool = pool
         self._publisher = publisher
-        self._home = home
+        self._broker_connection = broker_connection
 
     def belongs_to(self, connection: object) -> bool:
         """See `UnitOfWork.belongs_to`."""
-        return connection is self._home
+        return connection is self._broker_connection
 
     async def __aenter__(self) -> Self:
         """Begin the transaction. Raises `BrokerError` if there is no connection."""
@@ -197,7 +214,7 @@ class PooledTransaction(PostgresUnit):
         lender = self.terms.lender
         isolation = self._pool.isolation
         if lender is None:
-            self._take(await pool.acquire())
+            self._adopt_connection(await pool.acquire())
         else:
             isolation = await self._borrow(lender)
         deadline = pool.deadline(self.link)
@@ -205,30 +222,32 @@ class PooledTransaction(PostgresUnit):
             if self.loan is not None:
                 await refuse_standby(self.loan, self.link)
             if lender is not None:
-                await self._meet_lender(lender)
+                await self._check_lender(lender)
             script: list[Statement] = []
             if not self.link.is_in_transaction():  # a listener of an engine may have begun
                 script.append(f"begin isolation level {isolation.replace('_', ' ')}")
-                self._note_begun(isolation)
+                self._register_with_asyncpg(isolation)
             if self.terms.internal:
                 script += self._extend_idle_limit()
             if self.terms.shared:
                 script.append(f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}")
-            if self.loan is not None and (self.terms.shared or self._ends_last):
-                script.append(_NOTE_ROLE)
-            self._guarded = pool.guards or self.terms.shared or type(self) is not PooledTransaction
-            await self._begin([*script, *self._guard()] if self._guarded else script)
+            if self.loan is not None and (self.terms.shared or self._writes_after_handler):
+                script.append(_SAVE_ROLE)
+            self._is_guarded = pool.uses_guard or self.terms.shared or type(self) is not PooledTransaction
+            await self._begin([*script, *self._guard_statements()] if self._is_guarded else script)
             self._hand_over()
         except BaseException as error:
-            stale = isinstance(error, asyncpg.InvalidSQLStatementNameError | asyncpg.DuplicatePreparedStatementError)
-            if stale or not isinstance(error, Exception):
-                end(self.link)
-            await self._leave()
-            if stale:
-                pool.preparing.discard(lender)  # an engine may reset its connections after each use
+            was_reset = isinstance(
+                error, asyncpg.InvalidSQLStatementNameError | asyncpg.DuplicatePreparedStatementError
+            )
+            if was_reset or not isinstance(error, Exception):
+                end_connection(self.link)
+            await self._release()
+            if was_reset:
+                pool.preparing_lenders.discard(lender)  # an engine may reset its connections after each use
                 raise BrokerUnavailable("Postgres: a session's prepared statements have been reset") from error
             if isinstance(error, DRIVER_ERRORS):
-                raise translated(error, "beginning a handler's transaction") from error
+                raise translate_error(error, "beginning a handler's transaction") from error
             raise
         finally:
             deadline.cancel()
@@ -245,60 +264,62 @@ class PooledTransaction(PostgresUnit):
             await loan.end(False)
             raise
         self.connection = loan.driver
-        self._open = True
+        self._is_open = True
         self._began = time.monotonic()
         return isolation
 
-    async def _meet_lender(self, lender: Lender) -> None:
-        """Check an ORM's session, and take its time limits. The server is asked only once for each lender."""
+    async def _check_lender(self, lender: Lender) -> None:
+        """Check an ORM's session, and read its time limits. The server is queried only once for each lender."""
         pool = self._pool
         if lender not in pool.lenders:
             await warn_of_weaker_isolation(self.link, pool.isolation)
             await require_same_database(self.link, pool)
             if await has_real_pid(self.link):
-                pool.direct.add(lender)
-                pool.preparing.add(lender)  # behind a pooler, the statements would reach other clients
+                pool.direct_lenders.add(lender)
+                pool.preparing_lenders.add(lender)  # behind a pooler, the statements would reach other clients
             pool.lenders.add(lender)
         if lender not in pool.limits:
-            pool.limits[lender] = await limits_of(self.link)
+            pool.limits[lender] = await read_time_limits(self.link)
         self._limits = pool.limits[lender]
-        if self.loan is not None and lender in pool.preparing:
+        if self.loan is not None and lender in pool.preparing_lenders:
             self._prepared = self.loan._prepared
 
     def _extend_idle_limit(self) -> list[Statement]:
         """Return the SQL that lets this transaction outlast a stall of up to ``command_timeout``. A limit remains, so
         that a suspended process does not keep its locks."""
-        seconds = min(self._pool.timeout, _LONGEST_LIMIT)
+        seconds = min(self._pool.timeout, _MAX_IDLE_SECONDS)
         if not 0 < self._limits.get(_IDLE_LIMIT, 0) < seconds:
             return []
         self._limits = {**self._limits, _IDLE_LIMIT: seconds}
         return [f"set local {_IDLE_LIMIT} = {seconds * 1000:.0f}"]
 
-    def _take(self, connection: Pooled) -> None:
+    def _adopt_connection(self, connection: Pooled) -> None:
+        """Use a connection of the handlers' pool for this transaction."""
         self.connection = connection
         # The handler's proxy costs a lookup per call.
         link = self.connection._con
         self.link = link
         self._limits = link.limits
         self._prepared = link.prepared
-        self._open = True
+        self._is_open = True
         self._began = time.monotonic()
 
     def _commit(self) -> Awaitable[str]:
-        first: list[Statement] = [UNGUARD] if self._guarded else []
-        if self.terms.shared or self._ends_last:
-            first.append(OWN_ROLE if self.loan is None else _NOTED_ROLE)
+        """Send the commit with our last statements. The result is the server's status."""
+        preamble: list[Statement] = [CLOSE_GUARD] if self._is_guarded else []
+        if self.terms.shared or self._writes_after_handler:
+            preamble.append(RESET_ROLE if self.loan is None else _RESTORE_ROLE)
         prepared = self._prepared if self.loan is None else None  # a reset by an ORM must not cost the handler's work
-        return run_script(self.link, [*first, *self._last_statements(), "commit"], prepared)
+        return run_script(self.link, [*preamble, *self._last_statements(), "commit"], prepared)
 
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
         return self.link.is_closed() or not self.link.is_in_transaction()
 
     async def _begin(self, script: list[Statement]) -> None:
-        await self._open_with(script)
+        await self._run_with_marks(script)
 
-    def _note_begun(self, isolation: Isolation) -> None:
+    def _register_with_asyncpg(self, isolation: Isolation) -> None:
         """Tell asyncpg of the transaction, or it would refuse the handler's savepoints and cursors."""
         if hasattr(self.link, "_top_xact"):
             transaction = Transaction(self.link, isolation, False, False)
@@ -312,36 +333,39 @@ class PooledTransaction(PostgresUnit):
         failure or a broken connection (then it may have been committed). Raises `BrokerRefused` if the handler itself
         has ended the transaction."""
         if not isinstance(outcome, Ack):
-            await self._leave()
+            await self._release()
             return
-        assert self._open, "finish() is called once, inside the transaction"
+        assert self._is_open, "finish() is called once, inside the transaction"
         await self._take_back()
         link = self.link
         deadline = self._pool.deadline(link)
         try:
             if not link.is_closed() and not link.is_in_transaction():
-                raise BrokerRefused(_ENDED)
+                raise BrokerRefused(_ENDED_BY_HANDLER)
             if await self._commit() != "COMMIT":
-                raise BrokerRefused(_ENDED)
-            self._committed = True
+                raise BrokerRefused(_ENDED_BY_HANDLER)
+            self._is_committed = True
             self._after_commit()
         except (asyncpg.InvalidCursorNameError, asyncpg.InFailedSQLTransactionError) as error:
-            raise BrokerRefused(_ENDED) from error
+            raise BrokerRefused(_ENDED_BY_HANDLER) from error
         except DRIVER_ERRORS as error:
-            limit = self._limit_reached(error) if is_ended(link) else None
-            raise limit or translated(error, "committing a handler's transaction") from error
+            limit_error = self._time_limit_error(error) if is_ended(link) else None
+            raise limit_error or translate_error(error, "committing a handler's transaction") from error
         except asyncio.CancelledError:
-            end(link)  # or the request to cancel could hit the next transaction
+            end_connection(link)  # or the request to cancel could hit the next transaction
             raise
         finally:
             deadline.cancel()
-            await self._leave()
+            await self._release()
 
-    def _limit_reached(self, error: BaseException | None) -> BrokerError | None:
-        """Explain a lost connection. The ORM's next one is asked for its limits, which may have changed."""
+    def _time_limit_error(self, error: BaseException | None) -> BrokerError | None:
+        """Return the error for a connection that a time limit has closed, or None if it has another cause.
+
+        The limits may have changed, so they are read again from the ORM's next connection.
+        """
         self._pool.limits.pop(self.terms.lender, None)
         while error is not None:
-            if getattr(error, "sqlstate", None) in _SHUT_DOWN or _SHUT_DOWN_TEXT in str(error):
+            if getattr(error, "sqlstate", None) in _SHUTDOWN_CODES or _SHUTDOWN_TEXT in str(error):
                 return None
             error = error.__cause__
         return limit_reached("Postgres", self._limits, self._began, self.terms.internal)
@@ -349,16 +373,16 @@ class PooledTransaction(PostgresUnit):
     def _after_commit(self) -> None:
         self._publisher.committed()
 
-    async def _leave(self) -> None:
+    async def _release(self) -> None:
         """Roll back an open transaction, and return the connection."""
-        if not self._open:
+        if not self._is_open:
             return
-        self._open = False
+        self._is_open = False
         try:
-            if not self._committed:
+            if not self._is_committed:
                 await self._roll_back()
         finally:
-            self._left()
+            self._after_end()
             forget_transaction(self.link)
             if self.loan is None:
                 await self._pool.release(self.connection)
@@ -367,7 +391,7 @@ class PooledTransaction(PostgresUnit):
                 self.loan.lost |= self.link.is_closed()
                 self.loan._is_stale = self.loan.lost and self.link in self._pool.stale
                 with orm_watch(self._pool, self.terms.lender):
-                    await self.loan.close(self._committed)
+                    await self.loan.close(self._is_committed)
 
     async def _roll_back(self) -> None:
         link = self.link
@@ -375,44 +399,45 @@ class PooledTransaction(PostgresUnit):
         try:
             await self._take_back()
             if not link.is_closed() and link.is_in_transaction():
-                self._takes_no_writes = await link.execute(_ROLLBACK_AND_ASK) == "SELECT 1"
-            if self._takes_no_writes:
+                self._is_read_only = await link.execute(_ROLLBACK_AND_CHECK_READ_ONLY) == "SELECT 1"
+            if self._is_read_only:
                 self._pool.end_stale(link)
         except BaseException as error:
-            end(link)  # rolls back
+            end_connection(link)  # rolls back
             if not isinstance(error, DRIVER_ERRORS):
                 raise
         finally:
             deadline.cancel()
 
-    def _left(self) -> None:
-        """The transaction has ended, one way or the other."""
+    def _after_end(self) -> None:
+        """Called after the commit or the rollback, for subclasses."""
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Roll back, unless `finish` was called. The deliveries stay open. If a statement of the handler failed because
         the connection was lost, raises the reason instead: `BrokerRefused` for a time limit of the database user,
         otherwise `BrokerUnavailable`. That is also raised if the server has become read-only."""
-        if not self._open:
+        if not self._is_open:
             return
         if error is not None and self.watch is not None:
             error = self.watch.ungrouped(error)
-        lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
+        is_lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
         publish_was_cut = isinstance(error, BrokerError | PublishError) and is_ended(self.link)
         was_refused = isinstance(error, Exception) and self.watch is not None and refuses_writes(self.watch.error)
-        self._drop_outdated(error)
-        await self._leave()
-        if self._takes_no_writes and (was_refused or refuses_writes(error)):
+        self._close_if_plan_outdated(error)
+        await self._release()
+        if self._is_read_only and (was_refused or refuses_writes(error)):
             raise BrokerUnavailable("Postgres: the server of a handler's transaction is read-only") from error
-        too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
-        if too_late and "SET TRANSACTION" in str(error) and self._guarded and type(self) is PooledTransaction:
-            self._pool.guards = False  # the guard counts as the first query
+        # 25001 is active_sql_transaction.
+        came_too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
+        if came_too_late and "SET TRANSACTION" in str(error) and self._is_guarded and type(self) is PooledTransaction:
+            self._pool.uses_guard = False  # the guard counts as the first query
             raise BrokerUnavailable(_SETS_ISOLATION) from error
-        if (lost or publish_was_cut) and (limit := self._limit_reached(error)):
-            raise limit from error
-        if lost:
-            raise handler_cut(str(error).partition("\n")[0]) from error
+        if (is_lost or publish_was_cut) and (limit_error := self._time_limit_error(error)):
+            raise limit_error from error
+        if is_lost:
+            raise handler_connection_lost(str(error).partition("\n")[0]) from error
 
 
 def forget_transaction(link: Pooled) -> None:

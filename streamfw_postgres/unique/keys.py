@@ -1,4 +1,8 @@
-"""Publishes unique messages outside of transactions, and removes the keys of finished ones."""
+"""Publishes unique messages outside of transactions, and removes the keys of finished ones.
+
+A *sweep* reads the table of unique keys in pages, and deletes those whose messages are gone. A *window* is the time
+during which a key stays taken.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,12 @@ from streamfw.contracts.supervisor import Supervisor
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
-from streamfw_postgres.access import Access
-from streamfw_postgres.errors import is_locked
-from streamfw_postgres.publish.changes import CANCEL_SQL, Changes
+from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.errors import is_lock_timeout
+from streamfw_postgres.publish.changes import CANCEL_SQL, WaitingMessages
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.publish.storing import store_unique
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.settings import Settings
 
@@ -33,47 +37,50 @@ from .tables import (
 )
 
 log = logging.getLogger("streamfw.postgres")
-SWEEP = 30.0  # seconds between two sweeps
-_REST = 0.05  # seconds between two pages of a sweep
+SWEEP_INTERVAL = 30.0  # seconds between two sweeps
+_PAGE_DELAY = 0.05  # seconds between two pages of a sweep
 
 
 class UniqueKeys:
-    """Shares `role` with all other publishes, so none of its statements waits for a lock or reads a whole table."""
+    """Publishes unique messages, and sweeps their keys.
 
-    def __init__(self, role: DedicatedConnection, statements: PublishStatements, settings: Settings) -> None:
-        self._role = role
+    It shares `connection` with all other publishes, so none of its statements waits for a lock or reads a whole table.
+    """
+
+    def __init__(self, connection: DedicatedConnection, statements: PublishStatements, settings: Settings) -> None:
+        self._connection = connection
         self._sql = statements
         self._settings = settings
-        self._trying = asyncio.Lock()  # other publishes queue behind one try at most
+        self._try_lock = asyncio.Lock()  # other publishes queue behind one try at most
 
     async def publish(self, message: Outgoing) -> PublishError | None:
         """Store a unique message, after any open transaction that holds its key. Raises `BrokerError`."""
         settings = self._settings
-        pause = 0.01
+        delay = 0.01
         deadline = time.monotonic() + settings.command_timeout
         while True:
             try:
-                async with self._trying:
+                async with self._try_lock:
                     sql = self._sql.publish_unique
-                    return await store_unique(self._fetch, sql, message, settings.max_body, alone=True)
+                    return await store_unique(self._fetch, sql, message, settings.max_body, is_autocommit=True)
             except BrokerError as error:
-                if not is_locked(error):
+                if not is_lock_timeout(error):
                     raise
                 if time.monotonic() > deadline:
                     raise BrokerUnavailable(
                         f"Postgres: an open transaction has held this unique key, or its queue, for "
                         f"command_timeout={settings.command_timeout:g} s: end it, or publish in it with using="
                     ) from error
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, 0.5)
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, 0.5)
 
     async def _fetch(self, sql: str, values: Sequence[object]) -> object:
-        return await self._role.value(sql, *values)
+        return await self._connection.value(sql, *values)
 
     def start_sweeping(self, tasks: Supervisor) -> None:
         """Sweep regularly. Subscribers do this, because a publisher may have no connection of its own."""
         name = "removing the unique keys of finished messages"
-        tasks.repeat(name, partial(self._try_sweep, Trouble(log, name)), SWEEP)
+        tasks.repeat(name, partial(self._try_sweep, Trouble(log, name)), SWEEP_INTERVAL)
 
     async def _try_sweep(self, trouble: Trouble) -> None:
         try:
@@ -85,49 +92,60 @@ class UniqueKeys:
             trouble.failed(error)
 
     async def _sweep(self) -> None:
-        if await self._role.value(placed(MAY_SWEEP_SQL, self._settings.schema)):
-            after = ["", ""]
-            sweep = placed(SWEEP_SQL, self._settings.schema)
-            while after := await self._role.value(sweep, *after):  # noqa: ASYNC110
-                await asyncio.sleep(_REST)
+        if await self._connection.value(with_schema(MAY_SWEEP_SQL, self._settings.schema)):
+            last_key = ["", ""]
+            sweep_sql = with_schema(SWEEP_SQL, self._settings.schema)
+            while last_key := await self._connection.value(sweep_sql, *last_key):  # noqa: ASYNC110
+                await asyncio.sleep(_PAGE_DELAY)
 
 
 class PostgresUniqueMessages(UniqueMessages):
-    """See `UniqueMessages`. `available` wakes the subscribers of a queue."""
+    """Cancels and reschedules waiting messages, and ends windows; see `UniqueMessages`.
 
-    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+    `wake_queue` wakes the subscribers of a queue.
+    """
+
+    def __init__(self, access: DatabaseAccess, wake_queue: Callable[[str], None]) -> None:
         self._access = access
         self._schema = access.settings.schema
-        self._available = available
+        self._wake_queue = wake_queue
 
     async def windows(self, name: str) -> dict[str, str]:
         """Return the unique keys whose windows are open, by message id. The table may be missing."""
-        role = self._access.patient
-        if not await role.value(placed("select to_regclass('{schema}.unique_key') is not null", self._schema)):
+        connection = self._access.admin_connection
+        if not await connection.value(
+            with_schema("select to_regclass('{schema}.unique_key') is not null", self._schema)
+        ):
             return {}
-        return {row[0]: row[1] for row in await role.fetch(placed(WINDOWS_SQL, self._schema), name)}
+        return {row[0]: row[1] for row in await connection.fetch(with_schema(WINDOWS_SQL, self._schema), name)}
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None:
         """End the windows that these messages have begun."""
         windows = await self.windows(name)
-        keys = [windows[one] for one in message_ids if one in windows]
-        await self._access.patient.count(placed(END_WINDOWS_SQL, self._schema), name, keys, message_ids)
+        keys = [windows[message_id] for message_id in message_ids if message_id in windows]
+        await self._access.admin_connection.count(with_schema(END_WINDOWS_SQL, self._schema), name, keys, message_ids)
 
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
         """See `UniqueMessages.cancel`."""
-        await self._access.require(UNIQUE)
-        return bool(await self._access.patient.value(placed(CANCEL_SQL, self._schema), name, message_id, unique_key))
+        await self._access.require_tables(UNIQUE)
+        return bool(
+            await self._access.admin_connection.value(
+                with_schema(CANCEL_SQL, self._schema), name, message_id, unique_key
+            )
+        )
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
         """See `UniqueMessages.reschedule`."""
-        await self._access.require(UNIQUE)
+        await self._access.require_tables(UNIQUE)
 
-        async def work(connection: asyncpg.Connection) -> bool:
-            changes = Changes(self._schema, lambda sql, values: connection.fetchval(sql, *values), wakes=False)
-            return await changes.reschedule(name, delay, message_id=message_id, unique_key=unique_key)
+        async def reschedule_in_transaction(connection: asyncpg.Connection) -> bool:
+            waiting_messages = WaitingMessages(
+                self._schema, lambda sql, values: connection.fetchval(sql, *values), wakes=False
+            )
+            return await waiting_messages.reschedule(name, delay, message_id=message_id, unique_key=unique_key)
 
-        if moved := await self._access.patient.atomically(work):
-            self._available(name)
-        return moved
+        if was_moved := await self._access.admin_connection.atomically(reschedule_in_transaction):
+            self._wake_queue(name)
+        return was_moved

@@ -24,12 +24,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.migrations import MigrationSeries
 
 __all__ = ["END_WINDOWS_SQL", "MAY_SWEEP_SQL", "SWEEP_SQL", "UNIQUE", "WINDOWS_SQL"]
 
 
-UNIQUE: Final = Part.read("unique")
+UNIQUE: Final = MigrationSeries.read("unique")
 
 
 # $1 queue. No index finds the key of a message, so the open windows are read once.
@@ -42,7 +42,7 @@ update {schema}.unique_key set until = '-infinity' where queue = $1::text and ke
 
 MAY_SWEEP_SQL: Final = "select has_table_privilege(to_regclass('{schema}.unique_key'), 'delete')"
 
-# Of a thousand keys behind $1 (queue) and $2 (key), removes those whose messages are gone. Returns the last one if more
+# Of a thousand keys after $1 (queue) and $2 (key), removes those whose messages are gone. Returns the last one if more
 # may follow. The ids are compared under the lock, because the snapshot lacks a message that was published meanwhile.
 SWEEP_SQL: Final = """
 with page as materialized (

@@ -1,8 +1,8 @@
 """Moves a slot that nobody reads to the end of the log, if no change waits in it.
 
 ``pg_upgrade`` refuses a slot if any transaction of its database has committed behind its position, whatever it wrote.
-An app writes after its reader's last confirmation: marks, dead letters, and the farewell of a relay. So the rest of the
-log is decoded once more at the end, and is confirmed if it has nothing for the slot's subscribers.
+An app writes after its reader's last confirmation: marks, dead letters, and the last writes of a relay that stops. So
+the rest of the log is decoded once more at the end, and is confirmed if it has nothing for the slot's subscribers.
 """
 
 from __future__ import annotations
@@ -20,26 +20,27 @@ from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import COPY_PREFIX, WalMessages
-from .lineage import AWAITED_SLOTS_SQL, KEEPS_SLOTS
+from .lineage import AWAITED_SLOTS_SQL, UPGRADE_KEEPS_SLOTS
 from .plans import SlotPlan
 
 log = logging.getLogger("streamfw.postgres")
-_AT_A_STOP: Final = 3.0  # seconds
-_PATIENT: Final = 100.0  # seconds
-_NEAR: Final = 16 * 1024 * 1024  # bytes. A slot that is further behind at a stop has a backlog
-_FLUSHED: Final = 0.6  # seconds until the server has written asynchronous commits: three times its wal_writer_delay
-_RELEASED: Final = 0.3  # seconds until it has noticed the end of a reader
-_RECEIVED: Final = 2.0  # seconds until a connected standby has the end of the log
-_LOOK: Final = 0.02  # seconds
-_MOST: Final = 10_000  # messages of the protocol that are looked at
+_TIMEOUT_AT_STOP: Final = 3.0  # seconds
+_TIMEOUT: Final = 100.0  # seconds
+_MAX_LAG_AT_STOP: Final = 16 * 1024 * 1024  # bytes. A slot that is further behind at a stop has a backlog
+# Seconds until the server has written asynchronous commits: three times its wal_writer_delay.
+_FLUSH_TIMEOUT: Final = 0.6
+_RELEASE_TIMEOUT: Final = 0.3  # seconds until the server has noticed the end of a reader
+_STANDBY_TIMEOUT: Final = 2.0  # seconds until a connected standby has the end of the log
+_POLL_INTERVAL: Final = 0.02  # seconds
+_MAX_PEEKED: Final = 10_000  # messages of the protocol that are inspected
 _NOT_MOVED: Final = "slot %s may not be at the end of the log, as pg_upgrade needs it: %s"
-_WRITTEN: Final = "select pg_current_wal_insert_lsn()::text"
+_INSERT_POSITION: Final = "select pg_current_wal_insert_lsn()::text"
 _IS_FLUSHED: Final = "select pg_current_wal_flush_lsn() >= $1::text::pg_lsn"
-_SLOT: Final = """
+_SLOT_LAG: Final = """
 select active, pg_current_wal_flush_lsn()::text, (pg_current_wal_flush_lsn() - confirmed_flush_lsn)::bigint
 from pg_replication_slots where slot_name = $1 and wal_status <> 'lost' and confirmed_flush_lsn is not null"""
 # $1 slot, $2 end. Whether all standbys are connected that decoding would wait for. Null if it would not wait.
-_ARE_CONNECTED: Final = f"""
+_STANDBYS_ARE_CONNECTED: Final = f"""
 select bool_and(s.active is true)
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots s on slot_name = name
 where (s.restart_lsn >= $2::text::pg_lsn and s.invalidation_reason is null) is not true
@@ -56,71 +57,84 @@ from pg_logical_slot_peek_binary_changes($1, $2::text::pg_lsn, $5::int,
 _ADVANCE: Final = "select pg_replication_slot_advance($1, $2::text::pg_lsn)"
 
 
-async def catch_up(role: DedicatedConnection, plans: Sequence[SlotPlan], stopping: bool) -> None:
-    """Move these slots, where that skips no change. Those of a standby stay, until it is promoted. `stopping`: in
-    little time. Never raises `BrokerError`, because a slot that stays loses nothing."""
-    seconds = _AT_A_STOP if stopping else _PATIENT
+async def advance_idle_slots(connection: DedicatedConnection, plans: Sequence[SlotPlan], is_stopping: bool) -> None:
+    """Move these slots to the end of the log, where that skips no change.
 
-    async def all_of_them(sql: asyncpg.Connection) -> None:
-        if sql.get_server_version().major < KEEPS_SLOTS or await sql.fetchval("select pg_is_in_recovery()"):
+    Slots of a standby stay, until it is promoted. `is_stopping`: the app stops, so there is little time. Never raises
+    `BrokerError`, because a slot that stays loses nothing.
+    """
+    seconds = _TIMEOUT_AT_STOP if is_stopping else _TIMEOUT
+
+    async def advance_all(session: asyncpg.Connection) -> None:
+        if session.get_server_version().major < UPGRADE_KEEPS_SLOTS or await session.fetchval(
+            "select pg_is_in_recovery()"
+        ):
             return
-        await _wait_for_flush(sql)
-        released = time.monotonic() + _RELEASED
-        received = time.monotonic() + _RECEIVED
+        await _wait_for_flush(session)
+        release_deadline = time.monotonic() + _RELEASE_TIMEOUT
+        standby_deadline = time.monotonic() + _STANDBY_TIMEOUT
         for plan in plans:
-            while not await _moved(sql, plan, seconds, stopping, received):
-                if time.monotonic() > released:
+            while not await _advance_if_empty(session, plan, seconds, is_stopping, standby_deadline):
+                if time.monotonic() > release_deadline:
                     break
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
 
     try:
         async with asyncio.timeout(seconds):
-            await role.run(all_of_them, seconds)
+            await connection.run(advance_all, seconds)
     except (BrokerError, TimeoutError) as error:
         slots = ", ".join(plan.slot for plan in plans)
         log.info(_NOT_MOVED, slots, str(error) or "no time")
 
 
-async def _wait_for_flush(sql: asyncpg.Connection) -> None:
-    """A slot reads only what is on the disk. To force that would take a write, which holds back other slots."""
-    written = await sql.fetchval(_WRITTEN)
-    deadline = time.monotonic() + _FLUSHED
-    while not await sql.fetchval(_IS_FLUSHED, written):
+async def _wait_for_flush(session: asyncpg.Connection) -> None:
+    """Wait briefly until the log is on the disk, because a slot reads only that part.
+
+    To force a flush would take a write, which holds back other slots.
+    """
+    written = await session.fetchval(_INSERT_POSITION)
+    deadline = time.monotonic() + _FLUSH_TIMEOUT
+    while not await session.fetchval(_IS_FLUSHED, written):
         if time.monotonic() > deadline:
             break
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def _standbys_have(sql: asyncpg.Connection, slot: str, end: str, deadline: float) -> bool:
+async def _wait_for_standbys(session: asyncpg.Connection, slot: str, end: str, deadline: float) -> bool:
     """Return whether a slot can be decoded until `end`. Otherwise that would wait for a standby, and hold the slot."""
-    while (are_connected := await sql.fetchval(_ARE_CONNECTED, slot, end)) is not None:
+    while (are_connected := await session.fetchval(_STANDBYS_ARE_CONNECTED, slot, end)) is not None:
         if not are_connected or time.monotonic() > deadline:
             return False
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_POLL_INTERVAL)
     return True
 
 
-async def _moved(sql: asyncpg.Connection, plan: SlotPlan, seconds: float, stopping: bool, received: float) -> bool:
-    """Move one slot if it is empty. Return False if somebody reads it. `received`: until when to wait for standbys."""
-    found = await sql.fetchrow(_SLOT, plan.slot)
-    if found is None:
+async def _advance_if_empty(
+    session: asyncpg.Connection, plan: SlotPlan, seconds: float, is_stopping: bool, standby_deadline: float
+) -> bool:
+    """Move one slot to the end of the log if it is empty.
+
+    Return False if it is in use, so that the caller tries again.
+    """
+    row = await session.fetchrow(_SLOT_LAG, plan.slot)
+    if row is None:
         return True
-    active, end, behind = found
-    if active:
+    is_active, end, lag_bytes = row
+    if is_active:
         return False
-    if behind <= 0 or (stopping and behind > _NEAR):
+    if lag_bytes <= 0 or (is_stopping and lag_bytes > _MAX_LAG_AT_STOP):
         return True
-    if not await _standbys_have(sql, plan.slot, end, received):
+    if not await _wait_for_standbys(session, plan.slot, end, standby_deadline):
         log.info(_NOT_MOVED, plan.slot, "it waits for synchronized_standby_slots")
         return True
     prefixes = [source.prefix for source in plan.sources if isinstance(source, WalMessages)]
     if plan.tables:
         prefixes.append(COPY_PREFIX)  # the readers of tables wait for marks of their own
     try:
-        async with sql.transaction():
-            await sql.execute(f"set local statement_timeout = '{seconds:g}s'")  # or it would keep the slot after us
-            if await sql.fetchval(_IS_EMPTY, plan.slot, end, quoted(plan.publication), prefixes, _MOST):
-                await sql.execute(_ADVANCE, plan.slot, end)
+        async with session.transaction():
+            await session.execute(f"set local statement_timeout = '{seconds:g}s'")  # or it would keep the slot after us
+            if await session.fetchval(_IS_EMPTY, plan.slot, end, quoted(plan.publication), prefixes, _MAX_PEEKED):
+                await session.execute(_ADVANCE, plan.slot, end)
     except asyncpg.ObjectInUseError:
         return False
     return True

@@ -13,15 +13,15 @@ from streamfw.contracts.following import MayFanOut
 
 OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 COPY_PREFIX: Final = "streamfw.copy"
-"""Of our own messages."""
-MOST_SHARDS: Final = 64
-_PART: Final = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
+"""The prefix of the messages that streamfw itself writes into the log."""
+MAX_SHARDS: Final = 64
+_PLAIN_NAME_PART: Final = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
 _IDENTIFIER: Final = r'"(?:[^"\0]|"")+"|[^.\0]+'
 _TABLE: Final = re.compile(rf"(?:({_IDENTIFIER})\.)??({_IDENTIFIER})")
-_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
+_SLOT_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
 
 
-def _unquoted(name: str) -> str:
+def _unquote(name: str) -> str:
     return name[1:-1].replace('""', '"') if len(name) > 2 and name[0] == name[-1] == '"' else name
 
 
@@ -42,7 +42,7 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
 
     @property
     def place(self) -> tuple[str, str]:
-        """Identifies it in the log: the schema and the table, or nothing and the prefix."""
+        """The key of this source in the log: the schema and the table, or an empty text and the prefix."""
         raise NotImplementedError
 
     @property
@@ -57,34 +57,36 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
 
     @property
     def spelling(self) -> str:
-        """The class that the user has given the options to."""
+        """The name of the class that the user has given the options to, for error messages."""
         return type(self).__name__
 
     def mistakes(self) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found = []
-        kind = self.spelling
+        mistakes = []
+        class_name = self.spelling
         for option in ("slot", "publication"):
             value = getattr(self, option)
-            if value is not None and not (isinstance(value, str) and _NAME.fullmatch(value)):
-                found.append(
-                    f"{kind}({option}={value!r}): up to 63 lower case letters, digits and underscores are needed"
+            if value is not None and not (isinstance(value, str) and _SLOT_NAME.fullmatch(value)):
+                mistakes.append(
+                    f"{class_name}({option}={value!r}): up to 63 lower case letters, digits and underscores are needed"
                 )
         if not isinstance(self.max_stall, int | float) or not self.max_stall > 0:
-            found.append(f"{kind}(max_stall={self.max_stall!r}): seconds above 0 are needed")
+            mistakes.append(f"{class_name}(max_stall={self.max_stall!r}): seconds above 0 are needed")
         if not isinstance(cast(object, self.max_retained), int | float):
-            found.append(f"{kind}(max_retained={self.max_retained!r}): a number of bytes is needed")
+            mistakes.append(f"{class_name}(max_retained={self.max_retained!r}): a number of bytes is needed")
         for option in ("failover", "skip_other_tables", "snapshot", "reselect"):
             # Any text counts as true.
             if isinstance(value := getattr(self, option, None), str) and value.lower() not in ("", "true", "yes", "1"):
-                found.append(f"{kind}({option}={value!r}): True or False is needed")
-        return found
+                mistakes.append(f"{class_name}({option}={value!r}): True or False is needed")
+        return mistakes
 
     def slot_of(self, group: str, shard: int = 0) -> str:
         """Return the name of the replication slot for a group."""
-        more = f"__{shard + 1}" if shard else ""
-        name = (self.slot or f"streamfw_{group}__{self.name}") + more
-        if len(name) <= 63 and (self.slot or (_PART.fullmatch(group) and _PART.fullmatch(self.name))):
+        shard_suffix = f"__{shard + 1}" if shard else ""
+        name = (self.slot or f"streamfw_{group}__{self.name}") + shard_suffix
+        if len(name) <= 63 and (
+            self.slot or (_PLAIN_NAME_PART.fullmatch(group) and _PLAIN_NAME_PART.fullmatch(self.name))
+        ):
             return name
         # With a hash, because two subscribers must not share a slot by accident.
         plain = re.sub("[^a-z0-9_]", "_", name.lower())
@@ -146,8 +148,8 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     @property
     def place(self) -> tuple[str, str]:
         """See `LogSource.place`."""
-        found = _TABLE.fullmatch(str(self.table))
-        return (_unquoted(found[1] or "public"), _unquoted(found[2])) if found else ("public", str(self.table))
+        match = _TABLE.fullmatch(str(self.table))
+        return (_unquote(match[1] or "public"), _unquote(match[2])) if match else ("public", str(self.table))
 
     @property
     def shard_count(self) -> int:
@@ -157,24 +159,24 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     @property
     def published(self) -> tuple[Operation, ...]:
         """The operations that the server sends."""
-        return tuple(one for one in self.operations if self.shards == 1 or one != "truncate")
+        return tuple(operation for operation in self.operations if self.shards == 1 or operation != "truncate")
 
     def mistakes(self) -> list[str]:
         """See `LogSource.mistakes`."""
-        found = []
+        mistakes = []
         if not isinstance(self.table, str) or not _TABLE.fullmatch(self.table):
-            found.append(f"Wal({self.table!r}): the name of a table is needed, such as 'orders' or 'shop.orders'")
+            mistakes.append(f"Wal({self.table!r}): the name of a table is needed, such as 'orders' or 'shop.orders'")
         if isinstance(cast(object, self.operations), str):
-            found.append(f"Wal(operations={self.operations!r}): a tuple is needed, such as ('insert',)")
-        elif unknown := [one for one in self.operations if one not in OPERATIONS]:
-            found.append(f"Wal(operations=): {unknown[0]!r} is none of {', '.join(OPERATIONS)}")
+            mistakes.append(f"Wal(operations={self.operations!r}): a tuple is needed, such as ('insert',)")
+        elif unknown := [operation for operation in self.operations if operation not in OPERATIONS]:
+            mistakes.append(f"Wal(operations=): {unknown[0]!r} is none of {', '.join(OPERATIONS)}")
         if not self.operations:
-            found.append("Wal(operations=()): at least one operation is needed")
-        if not isinstance(self.shards, int) or not 1 <= self.shards <= MOST_SHARDS:
-            found.append(f"Wal(shards={self.shards!r}): 1 to {MOST_SHARDS} are possible")
+            mistakes.append("Wal(operations=()): at least one operation is needed")
+        if not isinstance(self.shards, int) or not 1 <= self.shards <= MAX_SHARDS:
+            mistakes.append(f"Wal(shards={self.shards!r}): 1 to {MAX_SHARDS} are possible")
         elif self.shards > 1 and self.publication is not None:
-            found.append("Wal(publication=, shards=): shards need publications of their own: leave out publication=")
-        return found + LogSource.mistakes(self)
+            mistakes.append("Wal(publication=, shards=): shards need publications of their own: leave out publication=")
+        return mistakes + LogSource.mistakes(self)
 
 
 class WalMessages(LogSource, frozen=True, repr_omit_defaults=True):
@@ -203,6 +205,6 @@ class WalMessages(LogSource, frozen=True, repr_omit_defaults=True):
 
     def mistakes(self) -> list[str]:
         """See `LogSource.mistakes`."""
-        wrong = not isinstance(self.prefix, str) or not self.prefix or self.prefix == COPY_PREFIX
+        is_invalid = not isinstance(self.prefix, str) or not self.prefix or self.prefix == COPY_PREFIX
         text = f"WalMessages({self.prefix!r}): a prefix of your own is needed, such as 'order-placed'"
-        return [text] * wrong + LogSource.mistakes(self)
+        return [text] * is_invalid + LogSource.mistakes(self)

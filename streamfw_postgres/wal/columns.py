@@ -1,4 +1,4 @@
-"""What the log does not say about a table: how to read types of this database, and sometimes the key.
+"""Completes the log's description of a table from the catalog: how to read its types, and sometimes its key.
 
 The catalog describes a table as it is today, and the log as it was at a change. Columns keep their order when they are
 renamed or get another type, and dropped ones keep their place in the catalog. So the two are matched by position.
@@ -15,16 +15,16 @@ import msgspec
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .pgoutput import Column, Relation
-from .values import known_types, type_of
+from .values import built_in_types, user_defined_type
 
 _TYPES: Final = """
 select oid, typtype::text, typbasetype, case when typcategory = 'A' then typelem else 0 end
 from pg_type where oid = any($1::oid[])"""
-_BUILT_IN: Final = "select oid from pg_type where typname = $1 and typnamespace = 'pg_catalog'::regnamespace"
-# Oids.
-_TEXT = 25
-_TEXTS = 1009
-_MARKS_NO_KEY: Final = "fn"  # replica identities with which the log says that all columns, or none, are the key
+_BUILT_IN_TYPE: Final = "select oid from pg_type where typname = $1 and typnamespace = 'pg_catalog'::regnamespace"
+_TEXT_OID = 25
+_TEXT_ARRAY_OID = 1009
+# Replica identities with which the log says that all columns, or none, are the key.
+_IDENTITIES_WITHOUT_KEY: Final = "fn"
 # $1 table, $2 transaction, $3 publication. Old rows may have a negative age.
 _ATTRIBUTES: Final = """
 select attname::text, atttypid, attisdropped, age(a.xmin), coalesce(age(a.xmin) between 0 and change.age, false),
@@ -37,83 +37,111 @@ where attrelid = $1 and attnum > 0 order by attnum"""
 
 
 class _Attribute(NamedTuple):
-    """A column in the catalog. `age`: of its last alteration, in transactions. `newer`: that began after the change.
-    `unpublished`: the log may lack it. `key_is_newer`: the primary key was built after the change."""
+    """A column in the catalog.
+
+    - `age`: of its last alteration, in transactions.
+    - `is_newer`: that alteration began after the change.
+    - `is_unpublished`: the log may lack the column.
+    - `is_key`: it is in the primary key.
+    - `key_is_newer`: the primary key was built after the change.
+    """
 
     name: str
     type_oid: int
-    dropped: bool
+    is_dropped: bool
     age: int
-    newer: bool
-    unpublished: bool
-    key: bool
+    is_newer: bool
+    is_unpublished: bool
+    is_key: bool
     key_is_newer: bool
 
 
-def _matched(logged: Sequence[Column], attributes: Sequence[_Attribute]) -> dict[str, _Attribute]:
-    """Return the catalog's column for each one in the log. It is unknown how many of the dropped columns were gone
-    already, and whether unpublished ones were so then. The answer with most equal names wins, and then the one that
-    fits the times of the drops."""
+def _match_columns(logged: Sequence[Column], attributes: Sequence[_Attribute]) -> dict[str, _Attribute]:
+    """Return the catalog's column for each one in the log.
+
+    It is unknown how many of the dropped columns were gone already, and whether unpublished ones were so then. The
+    match with most equal names wins, and then the one that fits the times of the drops.
+    """
     names = {column.name for column in logged}
-    drops = sorted((one for one in attributes if one.dropped), key=lambda one: one.age % 2**32, reverse=True)
-    older = sum(not one.newer for one in drops)
-    best = -1
-    found = {one.name: one for one in attributes if one.name in names}
-    for present in ([one for one in attributes if one.name in names or not one.unpublished], attributes):
-        for count in sorted(range(len(drops) + 1), key=lambda count: abs(count - older)):
+    # The dropped columns, the earliest drop first.
+    drops = sorted(
+        (attribute for attribute in attributes if attribute.is_dropped),
+        key=lambda attribute: attribute.age % 2**32,
+        reverse=True,
+    )
+    drops_before_change = sum(not attribute.is_newer for attribute in drops)
+    best_score = -1
+    best_match = {attribute.name: attribute for attribute in attributes if attribute.name in names}
+    for present in (
+        [attribute for attribute in attributes if attribute.name in names or not attribute.is_unpublished],
+        attributes,
+    ):
+        for count in sorted(range(len(drops) + 1), key=lambda count: abs(count - drops_before_change)):
             gone = set(drops[:count])
-            left = [one for one in present if one not in gone]
-            pairs = {column.name: one for column, one in zip(logged, left, strict=False)}
-            score = sum(name == one.name for name, one in pairs.items())
-            if len(left) >= len(logged) and score > best:
-                best = score
-                found = pairs
-            if best == len(logged):
-                return found
-    return found
+            remaining = [attribute for attribute in present if attribute not in gone]
+            pairs = {column.name: attribute for column, attribute in zip(logged, remaining, strict=False)}
+            score = sum(name == attribute.name for name, attribute in pairs.items())
+            if len(remaining) >= len(logged) and score > best_score:
+                best_score = score
+                best_match = pairs
+            if best_score == len(logged):
+                return best_match
+    return best_match
 
 
-async def names_today(sql: asyncpg.Connection, relation: Relation, xid: int, publication: str) -> dict[str, str]:
+async def current_column_names(
+    session: asyncpg.Connection, relation: Relation, xid: int, publication: str
+) -> dict[str, str]:
     """Return the current name of each column that a table had in a transaction, unless it was dropped."""
-    attributes = [_Attribute(*row) for row in await sql.fetch(_ATTRIBUTES, relation.oid, str(xid), publication)]
-    return {name: one.name for name, one in _matched(relation.columns, attributes).items() if not one.dropped}
+    attributes = [_Attribute(*row) for row in await session.fetch(_ATTRIBUTES, relation.oid, str(xid), publication)]
+    return {
+        name: attribute.name
+        for name, attribute in _match_columns(relation.columns, attributes).items()
+        if not attribute.is_dropped
+    }
 
 
-class Columns:
+class RelationCompleter:
     """Completes descriptions of tables, and remembers the types of one database. `warn`: logs a text once."""
 
-    def __init__(self, role: DedicatedConnection, publication: str, warn: Callable[[str], None]) -> None:
-        self._role = role
+    def __init__(self, connection: DedicatedConnection, publication: str, warn: Callable[[str], None]) -> None:
+        self._connection = connection
         self._publication = publication
         self._warn = warn
         self.clear()
 
     def clear(self) -> None:
         """Forget the types, because a restored server may use their oids for others."""
-        self._types = known_types()
+        self._types = built_in_types()
 
     async def complete(self, relation: Relation, xid: int | None = None) -> None:
         """Add how to read the columns, and what identifies a row. `xid`: the transaction of a change, unless the
         description is that of today. Raises `BrokerError`."""
-        rows = await self._role.fetch(_ATTRIBUTES, relation.oid, None if xid is None else str(xid), self._publication)
+        rows = await self._connection.fetch(
+            _ATTRIBUTES, relation.oid, None if xid is None else str(xid), self._publication
+        )
         attributes = [_Attribute(*row) for row in rows]
-        matched = _matched(relation.columns, attributes)
-        relation.today = {name: one.name for name, one in matched.items() if not one.dropped}
-        relation.altered = not rows or any(one.newer for one in matched.values())
-        if relation.identity in _MARKS_NO_KEY:
-            relation.identify_by(self._key(relation, attributes, matched))
+        matched = _match_columns(relation.columns, attributes)
+        relation.current_names = {
+            name: attribute.name for name, attribute in matched.items() if not attribute.is_dropped
+        }
+        relation.is_altered = not rows or any(attribute.is_newer for attribute in matched.values())
+        if relation.identity in _IDENTITIES_WITHOUT_KEY:
+            relation.identify_by(self._primary_key_names(relation, attributes, matched))
         if unknown := [column.type_oid for column in relation.columns if column.type_oid not in self._types]:
-            await self._ask(unknown)
+            await self._load_types(unknown)
         relation.columns = tuple([await self._with_known_type(relation, column) for column in relation.columns])
         relation.types = tuple(self._types[column.type_oid] for column in relation.columns)
 
-    def _key(self, relation: Relation, attributes: Sequence[_Attribute], matched: dict[str, _Attribute]) -> set[str]:
+    def _primary_key_names(
+        self, relation: Relation, attributes: Sequence[_Attribute], matched: dict[str, _Attribute]
+    ) -> set[str]:
         """Return the names that the columns of the primary key had in a description."""
-        today = {one.name for one in attributes if one.key}
-        key = {name for name, one in matched.items() if one.key}
-        if key != today and today <= matched.keys() and attributes[0].key_is_newer:
-            key = today  # a new column has taken over the name and the key
-        elif len(key) == len(today) and attributes:
+        current_key = {attribute.name for attribute in attributes if attribute.is_key}
+        key = {name for name, attribute in matched.items() if attribute.is_key}
+        if key != current_key and current_key <= matched.keys() and attributes[0].key_is_newer:
+            key = current_key  # a new column has taken over the name and the key
+        elif len(key) == len(current_key) and attributes:
             return key
         else:
             key = set()  # a part of a key identifies nothing
@@ -128,15 +156,15 @@ class Columns:
         if column.type_oid in self._types:
             return column
         schema, name = relation.type_names.get(column.type_oid, ("?", ""))
-        if schema or (oid := await self._role.value(_BUILT_IN, name)) is None:
-            oid = _TEXTS if name.startswith("_") else _TEXT
+        if schema or (oid := await self._connection.value(_BUILT_IN_TYPE, name)) is None:
+            oid = _TEXT_ARRAY_OID if name.startswith("_") else _TEXT_OID
             self._warn(f"the type of {column.name!r} in {relation.name!r} was dropped: earlier changes have its text")
-        await self._ask([oid])
+        await self._load_types([oid])
         return msgspec.structs.replace(column, type_oid=oid)
 
-    async def _ask(self, oids: Sequence[int]) -> None:
-        """Ask the database for unknown types. A domain or array may need those of another one first."""
+    async def _load_types(self, oids: Sequence[int]) -> None:
+        """Read unknown types from the catalog. A domain or an array needs its base or element type first."""
         if unknown := [oid for oid in oids if oid and oid not in self._types]:
-            rows = await self._role.fetch(_TYPES, unknown)
-            await self._ask([one for _, _, *more in rows for one in more])
-            self._types |= {oid: type_of(self._types, *rest) for oid, *rest in rows}
+            rows = await self._connection.fetch(_TYPES, unknown)
+            await self._load_types([oid for _, _, *inner_oids in rows for oid in inner_oids])
+            self._types |= {oid: user_defined_type(self._types, *details) for oid, *details in rows}

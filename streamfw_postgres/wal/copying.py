@@ -1,4 +1,4 @@
-"""Copies the rows that exist already, while the changes go on.
+"""Copies the existing rows of a table with ``Wal(snapshot=True)``, while the changes go on.
 
 Theory of operation
     The rows are read in chunks, in the order of the primary key. The transaction that reads a chunk also writes a
@@ -31,27 +31,27 @@ import msgspec
 
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_postgres.optional_facts import fetch_facts
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from . import table_copies
 from .change import COPY_PREFIX, Wal
-from .continuity import unused_start
+from .continuity import unused_slot_start
 from .distribution import Distribution
-from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Transaction, packed_values
+from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Transaction, pack_values
 from .plans import LogServer, SlotPlan
 from .rows import key_of
-from .tables import Table, describe, lock, unseen_by
+from .tables import PublishedTable, describe_table, lock_table, unseen_by
 
 log = logging.getLogger("streamfw.postgres")
-_CHUNK: Final = 1000
-_BYTES: Final = 8 * 1024 * 1024  # of a chunk, before its last row
-_RECENT: Final = 100_000  # changes that are remembered while a table is copied
-_MARK: Final = "select pg_logical_emit_message(true, $1, $2::text)"
-_AGAIN: Final = 5.0  # seconds between two looks for a copy that was requested
-_LOOK: Final = 0.1  # seconds between two looks at the writers
-_PATIENT: Final = 50  # of these looks until a warning
-_NOWHERE: Final = Transaction(0, 0.0, 0)  # until the chunk is delivered
+_MAX_CHUNK_ROWS: Final = 1000
+_MAX_CHUNK_BYTES: Final = 8 * 1024 * 1024  # of a chunk, before its last row
+_MAX_RECENT_CHANGES: Final = 100_000  # changes that are remembered while a table is copied
+_EMIT_MARKER: Final = "select pg_logical_emit_message(true, $1, $2::text)"
+_REQUEST_POLL_INTERVAL: Final = 5.0  # seconds between two polls for a copy that was requested
+_WRITERS_POLL_INTERVAL: Final = 0.1  # seconds between two polls of the writers
+_POLLS_UNTIL_WARNING: Final = 50
+_NO_TRANSACTION: Final = Transaction(0, 0.0, 0)  # that of a copied row, until its chunk is delivered
 # $1 publication, $2 schema, $3 table. The second value changes if the table is replaced, or was unpublished meanwhile.
 ORIGIN_SQL: Final = """
 select c.oid, concat_ws(' ', c.oid, (select r.oid from pg_publication_rel r
@@ -65,8 +65,13 @@ and database = (select oid from pg_database where datname = current_database())
 and relation in (select $1::oid union all select relid from pg_partition_tree($1::oid))"""
 
 
-class _Progress(msgspec.Struct):
-    """A row of the table ``table_copy``."""
+class _CopyProgress(msgspec.Struct):
+    """A row of the table ``table_copy``.
+
+    - `after`: the primary key of the last handled row.
+    - `origin`: the second value of `ORIGIN_SQL` for this copy.
+    - `shape`: `PublishedTable.shape` as JSON.
+    """
 
     started: datetime
     after: list[str] | None
@@ -74,52 +79,64 @@ class _Progress(msgspec.Struct):
     origin: str | None
     shape: str | None
 
-    def fits(self, table: Table) -> bool:
+    def is_valid_for(self, table: PublishedTable) -> bool:
         """Return whether the rows that were copied so far are still right, and in the same order."""
         if self.after is None:
             return True
         if self.shape is None:  # an older release began it, which skipped rows unless the operators were built in
             key = table.primary_key
-            return len(self.after) >= len(key) and all("(pg_catalog." in one.greater for one in key)
-        known = msgspec.json.decode(self.shape, type=dict[str, str])
-        return all(known[at] == now if at in known else at in table.blank for at, now in table.shape.items())
+            return len(self.after) >= len(key) and all("(pg_catalog." in column.greater for column in key)
+        stored_shape = msgspec.json.decode(self.shape, type=dict[str, str])
+        return all(
+            stored_shape[column] == current if column in stored_shape else column in table.blank
+            for column, current in table.shape.items()
+        )
 
 
 class _Chunk(msgspec.Struct):
-    """Rows that were read, each with a text that identifies it. `token`: in the message behind them. `delivered` is
-    False if they have to be read again."""
+    """Rows that were read, each with a text that identifies it.
+
+    `token` is the content of the log message that marks their position. `last_key` is the primary key of the last row.
+    `delivered` becomes False if they have to be read again.
+    """
 
     token: bytes
     started: datetime
     rows: Sequence[tuple[str, ChangedRow]]
-    last: list[str] | None
+    last_key: list[str] | None
     shape: str
-    final: bool
+    is_final: bool
     delivered: asyncio.Future[bool]
 
 
 class Copier:
     """Copies the tables of one slot."""
 
-    def __init__(self, changes: Distribution, role: DedicatedConnection, schema: str, plan: SlotPlan) -> None:
-        self._changes = changes
-        self._role = role
+    def __init__(
+        self, distribution: Distribution, connection: DedicatedConnection, schema: str, plan: SlotPlan
+    ) -> None:
+        self._distribution = distribution
+        self._connection = connection
         self._schema = schema
         self._plan = plan
-        self._chunk: _Chunk | None = None
-        self._size = _CHUNK  # lower after large rows, because the server also formats those that it cuts off
+        self._chunk: _Chunk | None = None  # read, but its message has not arrived yet
+        # Lower after large rows, because the server also formats those that it cuts off.
+        self._chunk_rows = _MAX_CHUNK_ROWS
         self.place: tuple[str, str] | None = None
-        """The table that is copied now."""
-        self._recent: list[tuple[int, str | None, bool]] = []  # its changes: transaction, key, has all values
-        self._forgot = True  # changes have passed that are not in that list
-        self._unseen: Callable[[int], bool] = lambda xid: True  # by the last snapshot
+        """The schema and name of the table that is copied now."""
+        self._recent_changes: list[tuple[int, str | None, bool]] = []  # its changes: transaction, key, has all values
+        self._has_missed_changes = True  # changes have passed that are not in that list
+        # Whether the last chunk's snapshot does not see a transaction.
+        self._is_unseen: Callable[[int], bool] = lambda xid: True
 
     async def check_slot(self, server: LogServer) -> None:
         """Start all copies again if the slot is newer than they are. Call it before the slot is read."""
-        start = await unused_start(server, self._plan.slot)
+        start = await unused_slot_start(server, self._plan.slot)
         if start is None or not await server.primary.value(table_copies.USABLE_SQL, self._schema):
             return
-        if await fetch_facts(server.primary, placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):
+        if await fetch_facts(
+            server.primary, with_schema(table_copies.RESTART_OUTDATED_SQL, self._schema), self._plan.slot, start
+        ):
             log.warning("slot %s is new, so tables with snapshot=True are copied again", self._plan.slot)
 
     async def run(self, sources: Sequence[Wal]) -> None:
@@ -129,28 +146,31 @@ class Copier:
         while True:
             for source in sources:
                 try:
-                    while await self._advance(source):
+                    while await self._copy_next_chunk(source):
                         pass
                 finally:
                     self.place = None
                     self._chunk = None
-                    self._recent = []
-                    self._forgot = True
-                    self._unseen = lambda xid: True
-            await asyncio.sleep(_AGAIN)
+                    self._recent_changes = []
+                    self._has_missed_changes = True
+                    self._is_unseen = lambda xid: True
+            await asyncio.sleep(_REQUEST_POLL_INTERVAL)
 
-    async def _stored(self, sql: str, source: Wal, *values: object) -> list[asyncpg.Record]:
-        return await fetch_facts(self._role, placed(sql, self._schema), self._plan.slot, source.table, *values)
+    async def _query_progress(self, sql: str, source: Wal, *values: object) -> list[asyncpg.Record]:
+        """Run a statement of `table_copies` for this slot and table."""
+        return await fetch_facts(
+            self._connection, with_schema(sql, self._schema), self._plan.slot, source.table, *values
+        )
 
-    async def _advance(self, source: Wal) -> bool:
+    async def _copy_next_chunk(self, source: Wal) -> bool:
         """Copy one chunk, and wait until it is handled. Return False if there is nothing to do."""
-        found = await self._role.fetch(ORIGIN_SQL, self._plan.publication, *source.place)
-        if not found:
+        origin_rows = await self._connection.fetch(ORIGIN_SQL, self._plan.publication, *source.place)
+        if not origin_rows:
             return False  # the reader reports it
-        ((oid, origin),) = found
-        progress = _Progress(*(await self._stored(table_copies.START_SQL, source))[0])
-        await self._stored(table_copies.CONFIRM_SQL, source, origin)
-        losses = self._changes.losses
+        ((oid, origin),) = origin_rows
+        progress = _CopyProgress(*(await self._query_progress(table_copies.START_SQL, source))[0])
+        await self._query_progress(table_copies.CONFIRM_SQL, source, origin)
+        losses_before = self._distribution.loss_count
         chunk = None
         if progress.origin in (None, origin):
             if progress.finished:
@@ -158,102 +178,110 @@ class Copier:
             if self.place is None:
                 verb = "begins" if progress.after is None else "continues"
                 log.info("the snapshot of table %r %s (slot %s)", source.table, verb, self._plan.slot)
-            if self._forgot:
+            if self._has_missed_changes:
                 self.place = source.place
-                self._forgot = False
-                await self._await_writers(source, oid)
-            chunk = await self._role.run(partial(self._read, source, oid, progress))
-        if chunk is None and found != await self._role.fetch(ORIGIN_SQL, self._plan.publication, *source.place):
+                self._has_missed_changes = False
+                await self._wait_for_writers(source, oid)
+            chunk = await self._connection.run(partial(self._read_chunk, source, oid, progress))
+        if chunk is None and origin_rows != await self._connection.fetch(
+            ORIGIN_SQL, self._plan.publication, *source.place
+        ):
             return True  # a new number of shards replaces the stored origin too
         if chunk is None:
             log.warning("table %r was replaced or altered, so its copy starts again", source.table)
-            await self._stored(table_copies.RESTART_SQL, source, origin)
-            self._forgot = True
+            await self._query_progress(table_copies.RESTART_SQL, source, origin)
+            self._has_missed_changes = True
         elif await chunk.delivered:
-            await self._changes.copies_settled(losses)
-            after = chunk.last or progress.after
-            await self._stored(table_copies.FINISHED_SQL, source, after, chunk.final, chunk.shape, chunk.started)
-            if chunk.final:
+            await self._distribution.wait_until_settled(losses_before)
+            after = chunk.last_key or progress.after
+            await self._query_progress(
+                table_copies.STORE_PROGRESS_SQL, source, after, chunk.is_final, chunk.shape, chunk.started
+            )
+            if chunk.is_final:
                 log.info("the snapshot of table %r is complete (slot %s)", source.table, self._plan.slot)
         return True
 
-    async def _await_writers(self, source: Wal, oid: int) -> None:
-        writers = {*map(tuple, await self._role.fetch(WRITERS_SQL, oid))}
-        looks = 0
+    async def _wait_for_writers(self, source: Wal, oid: int) -> None:
+        """Wait until the transactions that write to the table now have ended."""
+        writers = {*map(tuple, await self._connection.fetch(WRITERS_SQL, oid))}
+        polls = 0
         while writers:
-            await asyncio.sleep(_LOOK)
-            if (looks := looks + 1) == _PATIENT:
+            await asyncio.sleep(_WRITERS_POLL_INTERVAL)
+            if (polls := polls + 1) == _POLLS_UNTIL_WARNING:
                 pids = [pid for _, pid in writers]
                 log.warning("the copy of %r waits for transactions that write to it (pids %s)", source.table, pids)
-            writers &= {*map(tuple, await self._role.fetch(WRITERS_SQL, oid))}
+            writers &= {*map(tuple, await self._connection.fetch(WRITERS_SQL, oid))}
 
-    async def _read(self, source: Wal, oid: int, progress: _Progress, sql: asyncpg.Connection) -> _Chunk | None:
+    async def _read_chunk(
+        self, source: Wal, oid: int, progress: _CopyProgress, session: asyncpg.Connection
+    ) -> _Chunk | None:
         """Read the next chunk, and write its message. Return None if the copy has to start again."""
-        async with sql.transaction():
-            if not await lock(sql, oid, source):
+        async with session.transaction():
+            if not await lock_table(session, oid, source):
                 raise BrokerUnavailable(f"Postgres: table {source.table!r} was dropped during its copy")
-            table = await describe(sql, oid, self._plan.publication)
-            if not progress.fits(table):
+            table = await describe_table(session, oid, self._plan.publication)
+            if not progress.is_valid_for(table):
                 return None
             relation = table.relation
-            width = len(table.primary_key)
-            await self._changes.routes.learn(relation)
-            keyed = 0 < len(relation.key) == len(table.identity)
-            if not keyed and relation.identity == "f" and {"update", "delete"} & {*source.operations}:
+            key_width = len(table.primary_key)
+            await self._distribution.routes.resolve_relation(relation)
+            log_has_key = 0 < len(relation.key) == len(table.identity)
+            if not log_has_key and relation.identity == "f" and {"update", "delete"} & {*source.operations}:
                 raise BrokerRefused(
                     f"Postgres: the log lacks a column of the primary key of {source.table!r}, which "
                     "Wal(snapshot=True) needs: leave out snapshot=, or choose operations=('insert',)"
                 )
-            after = (progress.after or [])[:width]
-            records = await sql.fetch(table.chunk_sql(bool(after), self._size, _BYTES), *after)
-            final = not records or (len(records) < self._size and records[-1][-2] < _BYTES)
-            self._size = _CHUNK if final else min(_CHUNK, 2 * len(records))
-            head = b"I" + oid.to_bytes(4) + b"N"
+            after = (progress.after or [])[:key_width]
+            # Each record has the primary key, the values, the bytes of the chunk so far, and the snapshot.
+            records = await session.fetch(table.chunk_sql(bool(after), self._chunk_rows, _MAX_CHUNK_BYTES), *after)
+            is_final = not records or (len(records) < self._chunk_rows and records[-1][-2] < _MAX_CHUNK_BYTES)
+            self._chunk_rows = _MAX_CHUNK_ROWS if is_final else min(_MAX_CHUNK_ROWS, 2 * len(records))
+            insert_header = b"I" + oid.to_bytes(4) + b"N"  # as in an Insert message of pgoutput
             rows = []
-            last = None
+            last_key = None
             for record in records:
-                values = [None if text is None else text.encode() for text in record[width:-2]]
-                row = ChangedRow("snapshot", relation, _NOWHERE, 0, head + packed_values(values))
-                rows.append((str(key_of(row)) if keyed else "\x1f".join(record[:width]), row))
+                values = [None if text is None else text.encode() for text in record[key_width:-2]]
+                row = ChangedRow("snapshot", relation, _NO_TRANSACTION, 0, insert_header + pack_values(values))
+                rows.append((str(key_of(row)) if log_has_key else "\x1f".join(record[:key_width]), row))
             if records:
-                last = list(records[-1][:width])
-                self._unseen = unseen_by(records[0][-1])
-                self._recent = [change for change in self._recent if self._unseen(change[0])]
+                last_key = list(records[-1][:key_width])
+                self._is_unseen = unseen_by(records[0][-1])
+                self._recent_changes = [change for change in self._recent_changes if self._is_unseen(change[0])]
             token = secrets.token_hex(8)
             shape = msgspec.json.encode(table.shape).decode()
-            chunk = _Chunk(token.encode(), progress.started, rows, last, shape, final, asyncio.Future())
+            chunk = _Chunk(token.encode(), progress.started, rows, last_key, shape, is_final, asyncio.Future())
             self._chunk = chunk
-            await sql.execute(_MARK, COPY_PREFIX, token)
+            await session.execute(_EMIT_MARKER, COPY_PREFIX, token)
         return chunk
 
-    # -- what the log says meanwhile
+    # -- events of the log during a copy
 
-    def changed(self, row: ChangedRow, delivered: bool) -> None:
-        """Note a change. Its row may be outdated in the current chunk, or in a later one."""
+    def record_change(self, row: ChangedRow, is_delivered: bool) -> None:
+        """Remember a change, because its row may be outdated in the current chunk or in a later one."""
         xid = row.transaction.xid
-        if (row.relation.schema, row.relation.table) != self.place or not self._unseen(xid):
+        if (row.relation.schema, row.relation.table) != self.place or not self._is_unseen(xid):
             return
-        if not delivered and row.operation != "delete":
+        if not is_delivered and row.operation != "delete":
             return  # the subscriber gets this row only from the copy
-        if len(self._recent) >= _RECENT:
-            self._recent = []
-            self._forgot = True
+        if len(self._recent_changes) >= _MAX_RECENT_CHANGES:
+            self._recent_changes = []
+            self._has_missed_changes = True
         old, new = row.images()
-        whole = new is None or UNCHANGED not in new
-        self._recent += [(xid, key_of(row, image), whole) for image in (old, new) if image is not None]
+        is_complete = new is None or UNCHANGED not in new
+        self._recent_changes += [(xid, key_of(row, image), is_complete) for image in (old, new) if image is not None]
 
-    def marked(self, message: LogicalMessage) -> None:
-        """Deliver a chunk at its message."""
+    def on_message(self, message: LogicalMessage) -> None:
+        """Deliver the current chunk if this is the message that marks its position."""
         chunk = self._chunk
         if message.prefix != COPY_PREFIX or chunk is None or message.content != chunk.token or chunk.delivered.done():
             return
         self._chunk = None
-        changed = {key: whole for _, key, whole in self._recent}
-        usable = not self._forgot and all(changed.get(key, True) for key, _ in chunk.rows)
-        if usable:
+        changed = {key: is_complete for _, key, is_complete in self._recent_changes}
+        is_usable = not self._has_missed_changes and all(changed.get(key, True) for key, _ in chunk.rows)
+        if is_usable:
             for number, (_, row) in enumerate(chunk.rows):
                 row.transaction = message.transaction
                 row.number = number
             rows = [(key, row) for key, row in chunk.rows if key not in changed]
-            self._changes.put_copies(rows, chunk.started.strftime("%Y%m%d%H%M%S%f"))
-        chunk.delivered.set_result(usable)
+            self._distribution.put_copies(rows, chunk.started.strftime("%Y%m%d%H%M%S%f"))
+        chunk.delivered.set_result(is_usable)

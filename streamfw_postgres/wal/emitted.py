@@ -1,4 +1,4 @@
-"""Messages of an outbox that stand in the log itself, and in no table.
+"""Messages of an outbox that are stored in the write-ahead log itself, and in no table.
 
 Each is written with ``pg_logical_emit_message`` in the transaction that publishes it, with its id, key and headers.
 """
@@ -14,7 +14,7 @@ from streamfw.message import Headers, Outgoing
 from .change import WalMessages
 
 _Packed = tuple[str, str | None, tuple[tuple[str, bytes | None], ...], bytes]
-_unpack: Final = msgspec.msgpack.Decoder(_Packed)
+_DECODER: Final = msgspec.msgpack.Decoder(_Packed)
 
 
 class EmittedMessages(WalMessages, frozen=True, repr_omit_defaults=True):
@@ -26,15 +26,15 @@ class EmittedMessages(WalMessages, frozen=True, repr_omit_defaults=True):
         return "Outbox"
 
 
-def packed(message: Outgoing) -> bytes:
+def pack_message(message: Outgoing) -> bytes:
     """Return the id, key, headers and body of a message as one value."""
     return msgspec.msgpack.encode((message.message_id, message.key, message.headers.pairs, message.body))
 
 
-def unpacked(content: bytes) -> tuple[str, str | None, Headers, bytes] | None:
+def unpack_message(content: bytes) -> tuple[str, str | None, Headers, bytes] | None:
     """Return the id, key, headers and body of a message. None if another program has written it."""
     try:
-        identity, key, pairs, body = _unpack.decode(content)
+        message_id, key, pairs, body = _DECODER.decode(content)
     except msgspec.DecodeError:
         return None
-    return identity, key, Headers.of(pairs), body
+    return message_id, key, Headers.of(pairs), body

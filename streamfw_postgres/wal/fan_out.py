@@ -1,7 +1,8 @@
-"""Readers that each have a slot named ``PUBLICATION_NUMBER``, and among which an inbox decides.
+"""A *fan-out*: several readers get the same changes, and an inbox decides which of them handles each one. The readers
+have one publication, and each has a slot named ``PUBLICATION_NUMBER``.
 
-A row's changes stay in order because every reader passes them in order, and passes one only when it has a mark. So a
-new reader must not begin behind a change that is still waiting for the others.
+A row's changes stay in order because every reader passes them in order, and passes one only when it has a mark in the
+inbox. So a new reader must not begin behind a change that is still waiting for the others.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .change import LogSource, Wal
 
 # $1 publication. A slot with a publication of its own name reads that one.
-_FOREMOST: Final = """
+_FURTHEST_SLOT: Final = """
 select slot_name::text from pg_replication_slots
 where slot_name ~ ('^' || $1::text || '_[0-9]+$') and slot_name not in (select pubname from pg_publication)
   and database = current_database() and plugin = 'pgoutput' and wal_status in ('reserved', 'extended')
@@ -29,13 +30,16 @@ def _is_numbered(slot: str | None, publication: str | None) -> bool:
     return bool(publication and re.fullmatch(f"{publication}_[0-9]+", slot or ""))
 
 
-async def foremost_sibling(role: DedicatedConnection, slot: str, publication: str) -> str | None:
-    """Return the slot at which a new one begins. All changes before its position have ended."""
-    found = await role.fetch(_FOREMOST, publication) if _is_numbered(slot, publication) else ()
-    return found[0][0] if found else None
+async def furthest_sibling_slot(connection: DedicatedConnection, slot: str, publication: str) -> str | None:
+    """Return the slot of the same fan-out that is furthest ahead, or None.
+
+    A new slot begins at its position, because all earlier changes are settled.
+    """
+    rows = await connection.fetch(_FURTHEST_SLOT, publication) if _is_numbered(slot, publication) else ()
+    return rows[0][0] if rows else None
 
 
-def hazards(subscription: Subscription, wal: LogSource) -> Iterator[str]:
+def fan_out_warnings(subscription: Subscription, wal: LogSource) -> Iterator[str]:
     """Yield a warning for each option that an inbox cannot share between such readers."""
     if not _is_numbered(wal.slot, wal.publication):
         return

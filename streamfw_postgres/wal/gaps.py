@@ -1,7 +1,8 @@
 """Gaps: changes that a slot's subscribers may have missed, or have got although the database has lost them.
 
-Whoever notices a gap stores it in the slot's record. Reading goes on, but each process of the slot is unhealthy until
-an operator accepts the gap. A gap that cannot be stored could not be accepted either, so it leaves health alone.
+The process that notices a gap stores it in the slot's record (see `slot_records`). Reading goes on, but each process of
+the slot is unhealthy until an operator accepts the gap. A gap that cannot be stored could not be accepted either, so it
+leaves health alone.
 
 Besides the cases in the manual, these losses can go unnoticed:
 
@@ -31,18 +32,18 @@ from typing import Final
 import msgspec
 
 from streamfw.util.printable import one_line
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .slot_records import SlotRecords
 
 log = logging.getLogger("streamfw.postgres")
 # $1 slot, $2 reasons with their times. A known reason keeps its time.
-_ADD: Final = """
+_ADD_GAPS: Final = """
 update {schema}.slot_record set gaps = $2::text::jsonb || gaps from set_config('synchronous_commit', 'local', true)
 where slot = $1 returning slot"""
 # $1 slot, $2 reason, $3 its time.
-_ACCEPT: Final = """
+_ACCEPT_GAP: Final = """
 update {schema}.slot_record set gaps = gaps - $2::text where slot = $1 and (gaps ->> $2::text)::timestamptz = $3"""
 _COPY_AGAIN: Final = "Wal(.., snapshot=True) and `streamfw postgres copy TABLE` deliver the rows as they are now"
 _SEND_AGAIN: Final = "Messages that were only in the log have to be written again"
@@ -56,7 +57,7 @@ class Gap(msgspec.Struct, frozen=True):
     noticed_at: datetime
 
 
-def gap_sentence(gaps: Sequence[Gap]) -> str:
+def describe_gaps(gaps: Sequence[Gap]) -> str:
     """Describe the gaps of one slot in one line, with the way to accept them."""
     slot = gaps[0].slot
     since = min(gap.noticed_at for gap in gaps)
@@ -69,17 +70,17 @@ def gap_sentence(gaps: Sequence[Gap]) -> str:
 
 async def read_gaps(records: SlotRecords, slot: str | None = None) -> list[Gap]:
     """Return the stored gaps of all slots, or of one. Raises `BrokerError`."""
-    found = [Gap(one.slot, *gap) for one in await records.read(slot) for gap in (one.gaps or {}).items()]
-    return sorted(found, key=lambda gap: (gap.slot, gap.noticed_at))
+    gaps = [Gap(record.slot, *gap) for record in await records.read(slot) for gap in (record.gaps or {}).items()]
+    return sorted(gaps, key=lambda gap: (gap.slot, gap.noticed_at))
 
 
-async def accept_gaps(role: DedicatedConnection, schema: str, gaps: Sequence[Gap]) -> None:
+async def accept_gaps(connection: DedicatedConnection, schema: str, gaps: Sequence[Gap]) -> None:
     """Remove these gaps. One that was noticed since stays. Raises `BrokerError`."""
     for gap in gaps:
-        await role.fetch(placed(_ACCEPT, schema), gap.slot, gap.reason, gap.noticed_at)
+        await connection.fetch(with_schema(_ACCEPT_GAP, schema), gap.slot, gap.reason, gap.noticed_at)
 
 
-class Gaps:
+class SlotGaps:
     """The gaps of one slot, as this process knows them. `has_tables`: the slot has more than messages."""
 
     def __init__(self, records: SlotRecords, slot: str, has_tables: bool) -> None:
@@ -87,16 +88,16 @@ class Gaps:
         self._slot = slot
         self._remedy = _COPY_AGAIN if has_tables else _SEND_AGAIN
         self.stored: Sequence[Gap] = ()
-        """Those of any process, at the last `refresh`."""
+        """The stored gaps, of any process, at the last `refresh`."""
         self.unstored: dict[str, datetime] = {}
-        """The reasons that only this process knows."""
+        """The reasons that only this process knows, and when it noticed them."""
 
     @property
     def exist(self) -> bool:
         """Whether there is a gap, stored or not."""
         return bool(self.stored or self.unstored)
 
-    def note(self, reason: str) -> None:
+    def record(self, reason: str) -> None:
         """Log a gap. The next `refresh` stores it."""
         if reason not in self.unstored and all(gap.reason != reason for gap in self.stored):
             log.warning("slot %s has a gap: %s. %s", self._slot, reason, self._remedy)
@@ -104,13 +105,15 @@ class Gaps:
 
     async def report(self, reason: str) -> None:
         """Log and store a gap. Raises `BrokerError`."""
-        self.note(reason)
+        self.record(reason)
         await self.refresh()
 
     async def refresh(self) -> None:
-        """Store what was noted, and learn what others have stored or accepted. Raises `BrokerError`."""
-        noted = dict(self.unstored)
-        is_stored = bool(noted) and await self._records.write(_ADD, self._slot, msgspec.json.encode(noted).decode())
+        """Store the recorded gaps, and read what other processes have stored or accepted. Raises `BrokerError`."""
+        pending = dict(self.unstored)
+        is_stored = bool(pending) and await self._records.write(
+            _ADD_GAPS, self._slot, msgspec.json.encode(pending).decode()
+        )
         self.stored = await read_gaps(self._records, self._slot)
-        for reason in noted if is_stored else ():
+        for reason in pending if is_stored else ():
             self.unstored.pop(reason, None)

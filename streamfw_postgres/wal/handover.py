@@ -2,16 +2,16 @@
 
 Theory of operation
     The server filters each change by the publication of its time. So the old slots still deliver what was committed
-    before the command, with the same ids, and the keys move at one place of the log. A message marks that place in
-    each slot. A reader waits there until all old slots have *passed* it, which means that their earlier changes are
-    settled. So no change overtakes an earlier one of its key.
+    before the command, with the same ids, and the keys move at one position of the log. A message, the *mark*, shows
+    that position in each slot. A reader waits there until all old slots have *passed* it, which means that their
+    earlier changes are settled. So no change overtakes an earlier one of its key.
 
     A table says which slots have passed. Their positions would not do, because a crash or failover of the server takes
     each one back by another distance. A slot that has passed is moved forward again, or it would repeat old changes of
     keys whose later changes another slot does not repeat.
 
-    A *surplus* slot belongs to no shard any more. The app reads it until it has passed, and then drops it. Its gaps
-    go to the first shard, where they stay visible.
+    A *surplus* slot belongs to no shard any more. The app reads it until it has passed, and then drops it. Its gaps go
+    to the first shard, where they stay visible.
 """
 
 from __future__ import annotations
@@ -26,30 +26,32 @@ import asyncpg
 import msgspec
 
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.schema.identifiers import placed, quoted
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.identifiers import quoted, with_schema
+from streamfw_postgres.schema.migrations import MigrationSeries
 
 from .change import COPY_PREFIX, Wal
-from .gaps import Gaps, accept_gaps, read_gaps
+from .gaps import SlotGaps, accept_gaps, read_gaps
 from .pgoutput import Event, LogicalMessage
 from .plans import LogServer, SlotPlan
-from .publications import check_number
-from .setup import DROP_SLOT_SQL, Needs, needs_of
+from .publications import check_shard_count
+from .setup import DROP_SLOT_SQL, SlotNeeds, read_needs
 from .slot_records import SlotRecords
 
 log = logging.getLogger("streamfw.postgres")
-HANDOVERS: Final = Part.read("shards")
-_READABLE: Final = """
+HANDOVERS: Final = MigrationSeries.read("shards")
+_IS_TABLE_READABLE: Final = """
 select has_table_privilege(c.oid, 'select') and has_schema_privilege(n.oid, 'usage')
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
 where n.nspname = $1 and c.relname = 'shard_handover'"""
-_OLD_SLOTS: Final = """
+_FORMER_SLOTS: Final = """
 select slot, shard, shards, system, position, passed from {schema}.shard_handover
 where first_slot = $1 and slot in (select pubname from pg_publication) order by shard"""
-_PASS: Final = "update {schema}.shard_handover set passed = true where slot = $1 and position <= $2"
+_SET_PASSED: Final = "update {schema}.shard_handover set passed = true where slot = $1 and position <= $2"
 # A commit is in the log before others can see it, and long before if it waits for a standby.
-_UNSEEN: Final = "select true from pg_locks where transactionid::text = $1 and mode = 'ExclusiveLock' and granted"
-_CONFIRMED: Final = "select confirmed_flush_lsn from pg_replication_slots where slot_name = $1"
+_IS_COMMIT_INVISIBLE: Final = (
+    "select true from pg_locks where transactionid::text = $1 and mode = 'ExclusiveLock' and granted"
+)
+_CONFIRMED_POSITION: Final = "select confirmed_flush_lsn from pg_replication_slots where slot_name = $1"
 _ADVANCE: Final = (
     "select pg_replication_slot_advance($1, $2) where $3 = (select system_identifier from pg_control_system())"
 )
@@ -70,160 +72,172 @@ class FormerSlot(msgspec.Struct, frozen=True):
     passed: bool
 
 
-def mark_of(first: str) -> str:
-    """Return the content of the message that marks a change. `first`: the slot of the first shard."""
-    return f"shards {first}"
+def resharding_mark(first_slot: str) -> str:
+    """Return the content of the message that marks a change of the number.
+
+    `first_slot`: the slot of the first shard.
+    """
+    return f"shards {first_slot}"
 
 
-async def former_slots(server: LogServer, first: str, needed: bool = False) -> list[FormerSlot]:
-    """Return the slots from before the last change. `needed`: there has been one. Raises `BrokerError`."""
-    readable = await server.primary.value(_READABLE, server.schema)
-    if readable is False and needed:
+async def read_former_slots(server: LogServer, first_slot: str, is_required: bool = False) -> list[FormerSlot]:
+    """Return the slots from before the last change of the number. Raises `BrokerError`.
+
+    `is_required`: there has been such a change, so an unreadable table is an error.
+    """
+    is_readable = await server.primary.value(_IS_TABLE_READABLE, server.schema)
+    if is_readable is False and is_required:
         raise BrokerRefused(
-            f"Postgres: the number of shards of slot {first!r} has changed: let the user select and update the table "
+            f"Postgres: the number of shards of slot {first_slot!r} has changed: let the user select and update the "
+            "table "
             f"{server.schema}.shard_handover"
         )
-    if not readable:
+    if not is_readable:
         return []
-    return [FormerSlot(*row) for row in await server.primary.fetch(placed(_OLD_SLOTS, server.schema), first)]
-
-
-def surplus_plan(first: SlotPlan, slot: str, shard: int) -> SlotPlan:
-    """Return the plan of a slot beyond the shards of `first`. It gets no new change, no truncation and no copy."""
-    sources = [
-        msgspec.structs.replace(one, shards=shard + 1, snapshot=False) if isinstance(one, Wal) else one
-        for one in first.sources
+    return [
+        FormerSlot(*row) for row in await server.primary.fetch(with_schema(_FORMER_SLOTS, server.schema), first_slot)
     ]
-    return SlotPlan(slot, slot, tuple(sources), shard, first.shards)
 
 
-async def surplus_plans(server: LogServer, first: SlotPlan) -> list[SlotPlan]:
+def surplus_plan(first_plan: SlotPlan, slot: str, shard: int) -> SlotPlan:
+    """Return the plan of a slot beyond the shards of `first_plan`. It gets no new change, no truncation and no copy."""
+    sources = [
+        msgspec.structs.replace(source, shards=shard + 1, snapshot=False) if isinstance(source, Wal) else source
+        for source in first_plan.sources
+    ]
+    return SlotPlan(slot, slot, tuple(sources), shard, first_plan.shards)
+
+
+async def read_surplus_plans(server: LogServer, first_plan: SlotPlan) -> list[SlotPlan]:
     """Return the plans of the surplus slots that have to be read or dropped. Raises `BrokerError`."""
     return [
-        surplus_plan(first, old.slot, old.shard)
-        for old in await former_slots(server, first.slot)
-        if old.shard >= old.shards == first.shards
-        and (not old.passed or await server.reader.fetch(_CONFIRMED, old.slot))
+        surplus_plan(first_plan, former.slot, former.shard)
+        for former in await read_former_slots(server, first_plan.slot)
+        if former.shard >= former.shards == first_plan.shards
+        and (not former.passed or await server.reader.fetch(_CONFIRMED_POSITION, former.slot))
     ]
 
 
-async def needs_with_surplus(server: LogServer, plans: Sequence[SlotPlan]) -> list[Needs]:
-    """Return what these plans and their surplus slots lack. Raises what `needs_of` raises."""
+async def needs_with_surplus(server: LogServer, plans: Sequence[SlotPlan]) -> list[SlotNeeds]:
+    """Return what these plans and their surplus slots lack. Raises what `read_needs` raises."""
 
-    async def surplus() -> list[SlotPlan]:
-        firsts = [plan for plan in plans if plan.shard == 0 and plan.tables]
-        return [plan for first in firsts for plan in await surplus_plans(server, first)]
+    async def read_surplus() -> list[SlotPlan]:
+        first_plans = [plan for plan in plans if plan.shard == 0 and plan.tables]
+        return [plan for first_plan in first_plans for plan in await read_surplus_plans(server, first_plan)]
 
-    before = await surplus()
-    found = await needs_of(server, [*plans, *before])
-    still = await surplus() if before else []  # a process may have dropped one meanwhile
-    return [needs for needs in found if not needs.plan.is_surplus or needs.plan in still]
+    surplus_before = await read_surplus()
+    all_needs = await read_needs(server, [*plans, *surplus_before])
+    surplus_after = await read_surplus() if surplus_before else []  # a process may have dropped one meanwhile
+    return [needs for needs in all_needs if not needs.plan.is_surplus or needs.plan in surplus_after]
 
 
-class Handover:
-    """The changes of the number, for one reader. `first`: the slot of the first shard. Methods raise `BrokerError`,
-    which is `BrokerRefused` if the app has an old number."""
+class ShardHandover:
+    """Takes one reader through the changes of the number of shards.
 
-    def __init__(self, server: LogServer, plan: SlotPlan, first: str) -> None:
+    `first_slot`: the slot of the first shard. Methods raise `BrokerError`, which is `BrokerRefused` if the app has an
+    old number.
+    """
+
+    def __init__(self, server: LogServer, plan: SlotPlan, first_slot: str) -> None:
         self._server = server
         self._plan = plan
-        self._first = first
-        self._mark = mark_of(first).encode()
-        self._awaited: Sequence[str] = ()
-        self.since: float | None = None
+        self._first_slot = first_slot
+        self._mark = resharding_mark(first_slot).encode()
+        self._awaited_slots: Sequence[str] = ()  # the old slots that have not passed the mark
+        self.waiting_since: float | None = None
         """Since when the reader waits at the mark, in monotonic time."""
-        self.finished = False
+        self.is_finished = False
         """Whether this is a surplus slot that has passed."""
 
     def events_before_mark(self, events: Sequence[Event]) -> int:
         """Return how many of these events come before the first mark."""
-        for place, event in enumerate(events):
+        for index, event in enumerate(events):
             if type(event) is LogicalMessage and event.content == self._mark and event.prefix == COPY_PREFIX:
-                return place
+                return index
         return len(events)
 
-    def stall(self, seconds: float) -> str | None:
+    def describe_stall(self, seconds: float) -> str | None:
         """Return a sentence if the reader has waited longer than this for other slots."""
-        if self.since is None or not self._awaited or time.monotonic() - self.since <= seconds:
+        if self.waiting_since is None or not self._awaited_slots or time.monotonic() - self.waiting_since <= seconds:
             return None
         return (
             f"slot {self._plan.slot!r} does not move: the number of shards has changed, and earlier changes still wait "
-            f"in {', '.join(self._awaited)}"
+            f"in {', '.join(self._awaited_slots)}"
         )
 
-    async def check(self, needed: bool = False) -> list[FormerSlot]:
+    async def check(self, is_required: bool = False) -> list[FormerSlot]:
         """Return the old slots, if this reader is still wanted. Raises `Retired`."""
         plan = self._plan
-        found = await former_slots(self._server, self._first, needed)
-        if any(old.shards != plan.shards for old in found):
-            await self._server.primary.run(partial(check_number, self._first, plan.shards))
-        if plan.is_surplus and all(old.slot != plan.slot for old in found):
+        former_slots = await read_former_slots(self._server, self._first_slot, is_required)
+        if any(former.shards != plan.shards for former in former_slots):
+            await self._server.primary.run(partial(check_shard_count, self._first_slot, plan.shards))
+        if plan.is_surplus and all(former.slot != plan.slot for former in former_slots):
             raise Retired
-        return found
+        return former_slots
 
-    async def explain_missing(self) -> None:
+    async def raise_if_resharded(self) -> None:
         """Raise if the slot is missing because the number has changed. Raises `Retired`."""
-        for old in await self.check():
-            if self._plan.is_surplus and old.slot == self._plan.slot and old.passed:
+        for former in await self.check():
+            if self._plan.is_surplus and former.slot == self._plan.slot and former.passed:
                 raise Retired
 
-    async def begin(self) -> bool:
+    async def prepare(self) -> bool:
         """Prepare the slot, which this process has locked. Return whether it has changes from before the mark. Raises
         `Retired`."""
         plan = self._plan
         reader = self._server.reader
-        self.since = None
-        self.finished = False
-        old = next((one for one in await self.check() if one.slot == plan.slot), None)
-        if old is None or (confirmed := await reader.value(_CONFIRMED, plan.slot)) is None:
+        self.waiting_since = None
+        self.is_finished = False
+        former = next((candidate for candidate in await self.check() if candidate.slot == plan.slot), None)
+        if former is None or (confirmed := await reader.value(_CONFIRMED_POSITION, plan.slot)) is None:
             return False
-        if not old.passed:
-            if confirmed < old.position:
+        if not former.passed:
+            if confirmed < former.position:
                 return True
-            await self._pass(confirmed)  # a slot that was created again never comes to the mark
+            await self._record_passed(confirmed)  # a slot that was created again never comes to the mark
         if plan.is_surplus:
-            await self._drop()
+            await self._drop_surplus_slot()
             raise Retired
-        if confirmed < old.position:
-            await reader.fetch(_ADVANCE, plan.slot, old.position, old.system)
+        if confirmed < former.position:
+            await reader.fetch(_ADVANCE, plan.slot, former.position, former.system)
         return False
 
     async def may_pass(self, mark: LogicalMessage, is_settled: bool) -> bool:
         """Return whether the changes behind a mark may be handled. `is_settled`: this slot's earlier ones are."""
         plan = self._plan
         position = mark.transaction.lsn
-        self.since = self.since or time.monotonic()
-        if not is_settled or await self._server.primary.value(_UNSEEN, str(mark.transaction.xid)):
+        self.waiting_since = self.waiting_since or time.monotonic()
+        if not is_settled or await self._server.primary.value(_IS_COMMIT_INVISIBLE, str(mark.transaction.xid)):
             return False
-        reached = [old for old in await self.check(needed=True) if old.position <= position]
-        waiting = [old.slot for old in reached if not old.passed]
+        reached = [former for former in await self.check(is_required=True) if former.position <= position]
+        waiting = [former.slot for former in reached if not former.passed]
         if plan.slot in waiting:
-            await self._pass(position)
+            await self._record_passed(position)
             waiting.remove(plan.slot)
         if plan.is_surplus and reached:
-            self.finished = True
+            self.is_finished = True
             return False
-        self._awaited = waiting
+        self._awaited_slots = waiting
         if not waiting:
-            self.since = None
+            self.waiting_since = None
         return not waiting
 
-    async def _pass(self, position: int) -> None:
-        await self._server.primary.fetch(placed(_PASS, self._server.schema), self._plan.slot, position)
+    async def _record_passed(self, position: int) -> None:
+        await self._server.primary.fetch(with_schema(_SET_PASSED, self._server.schema), self._plan.slot, position)
 
-    async def _hand_gaps_over(self) -> None:
+    async def _move_gaps_to_first_shard(self) -> None:
         server = self._server
         slot = self._plan.slot
         records = SlotRecords(server.primary, server.schema)
-        of_first = Gaps(records, self._first, has_tables=True)
+        first_gaps = SlotGaps(records, self._first_slot, has_tables=True)
         for gap in await read_gaps(records, slot):
-            await of_first.report(f"its former shard {slot} had a gap: {gap.reason}")
-            if not of_first.unstored:
+            await first_gaps.report(f"its former shard {slot} had a gap: {gap.reason}")
+            if not first_gaps.unstored:
                 await accept_gaps(server.primary, server.schema, [gap])
 
-    async def _drop(self) -> None:
+    async def _drop_surplus_slot(self) -> None:
         plan = self._plan
-        await self._hand_gaps_over()
+        await self._move_gaps_to_first_shard()
         await self._server.reader.fetch(DROP_SLOT_SQL, plan.slot)
         log.info("dropped slot %s, whose changes are handled, because there are %d shards", plan.slot, plan.shards)
         try:

@@ -2,7 +2,7 @@
 
 The server accepts any table into a publication. It fails each later update and delete if the table's replica identity
 does not fit, and it checks this per partition (PostgreSQL manual, "CREATE PUBLICATION", Notes). The same rules are
-applied to the catalog here, so that an error can say what to change. `prove_writes` also asks the server itself.
+applied to the catalog here, so that an error can say what to change. `verify_writes` also asks the server itself.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import msgspec
 
 from streamfw.errors import BrokerRefused
 
-GENERATED: Final = 18
+GENERATED_COLUMNS_VERSION: Final = 18
 """The first version that can publish generated columns, and demands it for those in a replica identity."""
 PUBLISH_GENERATED: Final = "publish_generated_columns = stored"
 # $1 tables. Not with pg_partition_tree, which waits for the locks of running DDL.
-_TREES: Final = """
+_PARTITION_TREES: Final = """
 with recursive tree (root, oid) as (
   select one, one from unnest($1::oid[]) one union all
   select t.root, i.inhrelid from tree t join pg_inherits i on i.inhparent = t.oid
@@ -40,17 +40,25 @@ lateral (select
 order by t.root <> c.oid, c.oid"""
 # $1 tables, $2 a publication that will have them. All publications of their updates or deletes, and whether each has a
 # column list, or lacks generated columns.
-_PUBLISHERS: Final = """
+_PUBLICATIONS_OF_TABLES: Final = """
 select distinct quote_ident(p.pubname), to_jsonb(r) ->> 'prattrs' is not null, to_jsonb(p) ->> 'pubgencols' = 'n'
 from pg_publication p left join pg_get_publication_tables(p.pubname::text) t on t.relid = any($1::oid[])
 left join pg_publication_rel r on r.prpubid = p.oid and r.prrelid = t.relid
 where (p.pubupdate or p.pubdelete) and (t.relid is not null or p.pubname = $2) order by 1"""
-_A_COLUMN: Final = """
+_ANY_COLUMN: Final = """
 select quote_ident(attname) from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped limit 1"""
 
 
-class Member(msgspec.Struct, frozen=True):
-    """A table, or one of its partitions. `name` is quoted. The lists have names of columns."""
+class TableOrPartition(msgspec.Struct, frozen=True):
+    """A table, or one of its partitions. `name` is quoted. The lists have names of columns.
+
+    - `has_rows`: it is an ordinary table, which stores rows itself.
+    - `logged`: its changes are written to the log.
+    - `full`: it has ``replica identity full``.
+    - `immediate_key`: it has a primary key that is not deferrable.
+    - `identity`: the columns of its replica identity.
+    - `stored`, `virtual`: its generated columns.
+    """
 
     oid: int
     name: str
@@ -69,53 +77,60 @@ class Member(msgspec.Struct, frozen=True):
         return set((self.full and self.primary_key) or self.identity)
 
 
-class Entry(msgspec.Struct, frozen=True):
+class PublicationEntry(msgspec.Struct, frozen=True):
     """A table in a publication, with its row filter, the columns in that filter, and its column list."""
 
     condition: str = ""
-    filtered: Sequence[str] = ()
-    listed: Sequence[str] = ()
+    filter_columns: Sequence[str] = ()
+    column_list: Sequence[str] = ()
 
 
-async def trees(sql: asyncpg.Connection, tables: Collection[int]) -> dict[int, list[Member]]:
+async def read_partition_trees(
+    session: asyncpg.Connection, tables: Collection[int]
+) -> dict[int, list[TableOrPartition]]:
     """Return each table, followed by its partitions."""
-    found: dict[int, list[Member]] = {}
-    for root, *facts in await sql.fetch(_TREES, list(tables)):
-        found.setdefault(root, []).append(Member(*facts))
-    return found
+    trees: dict[int, list[TableOrPartition]] = {}
+    for root, *facts in await session.fetch(_PARTITION_TREES, list(tables)):
+        trees.setdefault(root, []).append(TableOrPartition(*facts))
+    return trees
 
 
-def write_fault(tree: Sequence[Member], entry: Entry, version: int, with_generated: bool) -> str | None:
+def write_fault(
+    tree: Sequence[TableOrPartition], entry: PublicationEntry, version: int, with_generated: bool
+) -> str | None:
     """Return the reason why published updates and deletes of a table fail, or None."""
-    for one in tree:
-        if not one.has_rows or not one.logged:
+    for table in tree:
+        if not table.has_rows or not table.logged:
             continue
-        if not one.identity:
-            return _without_identity(one)
-        if outside := [name for name in entry.filtered if name not in one.identity]:
-            return f"the row filter uses {outside[0]!r}, which is not in the replica identity of {one.name}"
-        if entry.listed and (one.full or not {*one.identity} <= {*entry.listed}):
-            return f"the column list does not cover the replica identity of {one.name}"
-        hidden = one.virtual if with_generated or entry.listed else one.virtual + one.stored
-        if version >= GENERATED and (names := [name for name in hidden if name in one.identity]):
-            return f"the replica identity of {one.name} has the generated column {names[0]!r}, which is not published"
+        if not table.identity:
+            return _why_no_identity(table)
+        if outside := [name for name in entry.filter_columns if name not in table.identity]:
+            return f"the row filter uses {outside[0]!r}, which is not in the replica identity of {table.name}"
+        if entry.column_list and (table.full or not {*table.identity} <= {*entry.column_list}):
+            return f"the column list does not cover the replica identity of {table.name}"
+        unpublished = table.virtual if with_generated or entry.column_list else table.virtual + table.stored
+        if version >= GENERATED_COLUMNS_VERSION and (names := [name for name in unpublished if name in table.identity]):
+            return f"the replica identity of {table.name} has the generated column {names[0]!r}, which is not published"
     return None
 
 
-def gap(tree: Sequence[Member], version: int) -> str | None:
+def identity_fault(tree: Sequence[TableOrPartition], version: int) -> str | None:
     """Return the reason why the log cannot say which row an update or a delete means, or None."""
     root = tree[0]
     if not root.identity:
-        return _without_identity(root)
-    if version < GENERATED and not root.full and root.key & {*root.stored}:
-        return f"the key of {root.name} has a generated column, which the log lacks before Postgres {GENERATED}"
-    for one in tree:
-        if one.has_rows and not root.key <= {*one.identity}:
-            return f"partition {one.name} has another replica identity than {root.name}"
+        return _why_no_identity(root)
+    if version < GENERATED_COLUMNS_VERSION and not root.full and root.key & {*root.stored}:
+        return (
+            f"the key of {root.name} has a generated column, which the log lacks before Postgres "
+            f"{GENERATED_COLUMNS_VERSION}"
+        )
+    for table in tree:
+        if table.has_rows and not root.key <= {*table.identity}:
+            return f"partition {table.name} has another replica identity than {root.name}"
     return None
 
 
-def _without_identity(table: Member) -> str:
+def _why_no_identity(table: TableOrPartition) -> str:
     if not table.primary_key:
         return f"table {table.name} has no primary key"
     if not table.immediate_key:
@@ -123,45 +138,49 @@ def _without_identity(table: Member) -> str:
     return f"table {table.name} has no replica identity"
 
 
-async def advice(sql: asyncpg.Connection, tree: Sequence[Member], entry: Entry, publication: str) -> str:
-    """Return the remedy for a `write_fault` or a `gap`. Its SQL breaks no other publication of the table."""
-    publishers = await sql.fetch(_PUBLISHERS, [one.oid for one in tree], publication)
+async def suggest_remedy(
+    session: asyncpg.Connection, tree: Sequence[TableOrPartition], entry: PublicationEntry, publication: str
+) -> str:
+    """Return the remedy for a `write_fault` or a `identity_fault`. Its SQL breaks no other publication of the table."""
+    publications = await session.fetch(_PUBLICATIONS_OF_TABLES, [table.oid for table in tree], publication)
     root = tree[0]
-    version = sql.get_server_version().major
-    keyed = [msgspec.structs.replace(one, full=False, identity=one.primary_key) for one in tree]
-    steps = [f"alter publication {name} set ({PUBLISH_GENERATED})" for name, _, lacks in publishers if lacks]
-    if not any(one.stored for one in tree):
+    version = session.get_server_version().major
+    with_default_identity = [msgspec.structs.replace(table, full=False, identity=table.primary_key) for table in tree]
+    steps = [f"alter publication {name} set ({PUBLISH_GENERATED})" for name, _, lacks in publications if lacks]
+    if not any(table.stored for table in tree):
         steps = []
 
-    def works(members: Sequence[Member]) -> bool:
-        return not (write_fault(members, entry, version, True) or gap(members, version))
+    def works(members: Sequence[TableOrPartition]) -> bool:
+        return not (write_fault(members, entry, version, True) or identity_fault(members, version))
 
     if works(tree):
         pass
-    elif root.immediate_key and works(keyed):
-        changed = [one for one, wanted in zip(tree, keyed, strict=True) if one != wanted]
-        steps += [f"alter table {one.name} replica identity default" for one in changed]
-    elif any(one.virtual for one in tree) or any(listed for _, listed, _ in publishers):
+    elif root.immediate_key and works(with_default_identity):
+        changed = [table for table, wanted in zip(tree, with_default_identity, strict=True) if table != wanted]
+        steps += [f"alter table {table.name} replica identity default" for table in changed]
+    elif any(table.virtual for table in tree) or any(listed for _, listed, _ in publications):
         # With these, a full identity fails every update too.
         return "give it a primary key that is not deferrable, list all of its columns, and filter only by them"
     else:
-        steps += [f"alter table {one.name} replica identity full" for one in tree if not one.full]
+        steps += [f"alter table {table.name} replica identity full" for table in tree if not table.full]
     return f"execute `{'; '.join(steps)}`"
 
 
-async def prove_writes(sql: asyncpg.Connection, tables: Iterable[Member], operations: Collection[str]) -> None:
+async def verify_writes(
+    session: asyncpg.Connection, tables: Iterable[TableOrPartition], operations: Collection[str]
+) -> None:
     """Raise `BrokerRefused` if the server rejects these operations in the current transaction. ``explain`` runs the
     executor's checks, and fires no trigger."""
     for table in tables:
         if not table.has_rows or not table.logged:
             continue
         writes = {"delete": f"delete from only {table.name}"}
-        if column := await sql.fetchval(_A_COLUMN, table.oid):
+        if column := await session.fetchval(_ANY_COLUMN, table.oid):
             writes["update"] = f"update only {table.name} set {column} = default"
         for operation in sorted(writes.keys() & operations):
             try:
-                async with sql.transaction():
-                    await sql.execute(f"explain {writes[operation]} where false")
+                async with session.transaction():
+                    await session.execute(f"explain {writes[operation]} where false")
             except (asyncpg.ObjectNotInPrerequisiteStateError, asyncpg.InvalidColumnReferenceError) as error:
                 raise BrokerRefused(
                     f"Postgres: table {table.name} was not published, because its writes would fail: "

@@ -1,11 +1,12 @@
-"""On which cluster, timeline and server a slot is read, and what a change of these means.
+"""A slot's *lineage*: on which cluster, timeline and server it is read. `SlotContinuity` stores it, and reports a *gap*
+(possibly missed or undone changes) if it has changed in an unsafe way.
 
-A promoted standby knows nothing of what its primary has delivered after their last contact. So a new timeline is a
-gap, unless something proves the opposite: the process that has read last, or a server that sent only what the standby
-had already.
+A promoted standby knows nothing of what its primary has delivered after their last contact. So a new timeline is a gap,
+unless something proves the opposite: the process that has read last, or a server that sent only what the standby had
+already.
 
-``pg_upgrade`` makes a new cluster, and creates the slots and publications again. It refuses a slot with unread
-changes, so a slot that it has made has missed nothing.
+``pg_upgrade`` makes a new cluster, and creates the slots and publications again. It refuses a slot with unread changes,
+so a slot that it has made has missed nothing.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from streamfw_postgres.optional_facts import fetch_facts
 from .plans import LogServer, SlotPlan
 
 BOOKMARKED: Final = 0  # the version in a stored lineage that has a bookmark; see `bookmarks`
-KEEPS_SLOTS: Final = 17  # the first version whose slots pg_upgrade keeps
+UPGRADE_KEEPS_SLOTS: Final = 17  # the first version whose slots pg_upgrade keeps
 TIMELINE_SQL: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 # The physical slots that must have a change before a failover slot gets it, as an array. Empty before Postgres 17.
 AWAITED_SLOTS_SQL: Final = """array_remove(
   regexp_split_to_array(lower(coalesce(current_setting('synchronized_standby_slots', true), '')), '[ ,"]+'), '')"""
-_PRIMARY: Final = f"""
+_PRIMARY_FACTS: Final = f"""
 select (select system_identifier from pg_control_system())::text, {TIMELINE_SQL},
   current_setting('server_version_num')::int / 10000, {AWAITED_SLOTS_SQL},
   current_setting('primary_slot_name'), coalesce(pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn(), false)"""
 # $1 slot. Older servers lack two of the columns.
-_SLOT: Final = """
+_SLOT_FACTS: Final = """
 select coalesce(confirmed_flush_lsn - '0/0', 0)::bigint, to_jsonb(s) @> '{"failover": true}',
   to_jsonb(s) @> '{"synced": true}', pg_is_in_recovery(), coalesce(restart_lsn - '0/0', 0)::bigint,
   concat(extract(epoch from least(pg_stat_get_bgwriter_stat_reset_time(), (select stats_reset from pg_stat_archiver))))
@@ -41,7 +42,7 @@ select restart_lsn < coalesce(pg_last_wal_replay_lsn(), (select redo_lsn from pg
 from pg_replication_slots where slot_name = $1 and not pg_is_in_recovery()"""
 # $1 slot, $2 publication. pg_upgrade stops the server after it has made the slots. So the slot was loaded at the start,
 # and is older than the last checkpoint. It is also newer than each row of the publication, unless that was altered.
-_FROM_UPGRADE: Final = """
+_IS_FROM_UPGRADE: Final = """
 select (to_jsonb(s) ->> 'inactive_since')::timestamptz < pg_postmaster_start_time() + interval '1 minute'
   and confirmed_flush_lsn <= (select redo_lsn from pg_control_checkpoint())
   and age(catalog_xmin) < all(select age(p.xmin)
@@ -72,19 +73,22 @@ class Lineage(msgspec.Struct, frozen=True):
     synced_by: str | None = None
     counted_since: str = ""
 
-    def continued_by(self, now: Lineage) -> Lineage:
+    def updated_with(self, current: Lineage) -> Lineage:
         """Return what to store when the same slot is found again."""
-        on_standby = now.on_standby or (self.on_standby and now.timeline == self.timeline)
-        return replace(now, since=self.since, upgraded_from=self.upgraded_from, on_standby=on_standby)
+        on_standby = current.on_standby or (self.on_standby and current.timeline == self.timeline)
+        return replace(current, since=self.since, upgraded_from=self.upgraded_from, on_standby=on_standby)
 
     def survives_upgrade(self, host: str) -> bool:
         """Return whether a slot that ``pg_upgrade`` has kept on `host` is this one. A standby may be promoted."""
-        return self.version >= KEEPS_SLOTS and self.host == host
+        return self.version >= UPGRADE_KEEPS_SLOTS and self.host == host
 
 
-class Surroundings(msgspec.Struct, frozen=True):
-    """What the servers say now. `has_streamed`: since its start, the primary was a standby, and got the end of its
-    log from another server. `start`: of the log that the slot needs."""
+class ObservedLineage(msgspec.Struct, frozen=True):
+    """The lineage that the servers report now, and two facts that are not stored.
+
+    - `has_streamed`: since its start, the primary was a standby, and got the end of its log from another server.
+    - `start`: the position from which the slot needs the log.
+    """
 
     lineage: Lineage
     has_streamed: bool
@@ -92,45 +96,53 @@ class Surroundings(msgspec.Struct, frozen=True):
 
     def has_lost_statistics(self, before: Lineage) -> bool:
         """Return whether a crash or failover has cleared the slot's statistics, so that it looks unused."""
-        now = self.lineage
-        if (now.system, now.host) != (before.system, before.host) or now.counted_since == before.counted_since:
+        current = self.lineage
+        if (current.system, current.host) != (
+            before.system,
+            before.host,
+        ) or current.counted_since == before.counted_since:
             return False
-        return now.timeline == before.timeline or now.synced_by is not None
+        return current.timeline == before.timeline or current.synced_by is not None
 
     def may_lack_delivered(self, before: Lineage) -> bool:
         """Return whether a failover or restore may have lost changes that were delivered."""
-        now = self.lineage
-        if (before.system, before.timeline) == (now.system, now.timeline):
+        current = self.lineage
+        if (before.system, before.timeline) == (current.system, current.timeline):
             return False
-        if before.on_standby and now.on_standby:
+        if before.on_standby and current.on_standby:
             return False  # `StandbyLag` sees whether it can follow the new timeline
-        if not self.has_streamed and now.timeline != before.timeline + 1:
+        if not self.has_streamed and current.timeline != before.timeline + 1:
             return True  # a restore may have followed the failover
         if before.on_standby:
             return False  # a standby keeps its slots only while it continues its own log
-        if now.synced_by is None:
+        if current.synced_by is None:
             return True
-        was_awaited = now.synced_by in before.awaited if now.synced_by else bool(before.awaited)
+        was_awaited = current.synced_by in before.awaited if current.synced_by else bool(before.awaited)
         # A slot stays marked as a copy for ever, also in a backup of its server.
-        is_other_server = self.has_streamed or before.synced_by is None or now.synced_by not in ("", before.synced_by)
+        is_other_server = (
+            self.has_streamed or before.synced_by is None or current.synced_by not in ("", before.synced_by)
+        )
         return not (was_awaited and is_other_server)
 
-    def left_slot(self, before: Lineage, is_new: bool) -> str | None:
+    def abandoned_slot_host(self, before: Lineage, is_new: bool) -> str | None:
         """Return where ``log_host=`` has left another slot of this name, in words."""
-        now = self.lineage
-        if before.host == now.host:
+        current = self.lineage
+        if before.host == current.host:
             return None
-        if not is_new and now.since >= before.since:
+        if not is_new and current.since >= before.since:
             return None  # the same server under another name, such as a promoted standby
         return f"the standby {before.host}" if before.host else "the primary"
 
 
-async def read_surroundings(server: LogServer, plan: SlotPlan) -> Surroundings | None:
-    """Return None if the slot is missing, or a managed server does not tell. Raises `BrokerError`."""
-    ((system, timeline, version, awaited, own_slot, has_streamed),) = await fetch_facts(server.primary, _PRIMARY)
+async def observe_lineage(server: LogServer, plan: SlotPlan) -> ObservedLineage | None:
+    """Query the servers for a slot's lineage. Raises `BrokerError`.
+
+    Returns None if the slot is missing, or a managed server refuses the query.
+    """
+    ((system, timeline, version, awaited, own_slot, has_streamed),) = await fetch_facts(server.primary, _PRIMARY_FACTS)
     if system is None or timeline is None:
         return None
-    slots = await fetch_facts(server.reader, _SLOT, plan.slot)
+    slots = await fetch_facts(server.reader, _SLOT_FACTS, plan.slot)
     for position, failover, synced, on_standby, start, counted_since in slots:
         lineage = Lineage(
             system,
@@ -143,7 +155,7 @@ async def read_surroundings(server: LogServer, plan: SlotPlan) -> Surroundings |
             synced_by=own_slot if synced else None,
             counted_since=counted_since,
         )
-        return Surroundings(lineage, has_streamed, start)
+        return ObservedLineage(lineage, has_streamed, start)
     return None
 
 
@@ -154,4 +166,6 @@ async def precedes_recovery(server: LogServer, plan: SlotPlan) -> bool:
 
 async def is_from_upgrade(server: LogServer, plan: SlotPlan) -> bool:
     """Return whether a slot that nobody has read yet looks as ``pg_upgrade`` leaves it. Raises `BrokerError`."""
-    return any(is_kept for (is_kept,) in await fetch_facts(server.reader, _FROM_UPGRADE, plan.slot, plan.publication))
+    return any(
+        is_kept for (is_kept,) in await fetch_facts(server.reader, _IS_FROM_UPGRADE, plan.slot, plan.publication)
+    )

@@ -1,4 +1,8 @@
-"""The slots that stay on the primary after ``log_host=`` was added."""
+"""Finds the slots that stay unread on the primary after ``log_host=`` was added.
+
+With that option, the app reads a slot of the same name on a standby. The primary keeps its log for the old slot until
+it is dropped.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +13,28 @@ from .plans import LogServer
 from .setup import SlotStatus, read_slots
 
 # A synced slot is the standby's copy of a failover slot.
-_OWN: Final = """
+_OWN_LOGICAL_SLOTS: Final = """
 select array(select slot_name::text from pg_replication_slots s
   where slot_type = 'logical' and not to_jsonb(s) @> '{"synced": true}')"""
 
 
-async def is_second_server(server: LogServer) -> bool:
+async def reads_from_real_standby(server: LogServer) -> bool:
     """Return whether ``log_host=`` names a standby, and not the primary, as after a promotion. Raises `BrokerError`."""
     return server.is_standby and bool(await server.reader.value("select pg_is_in_recovery()"))
 
 
-async def left_on_primary(server: LogServer, name: str | None = None) -> Sequence[SlotStatus]:
+async def abandoned_on_primary(server: LogServer, name: str | None = None) -> Sequence[SlotStatus]:
     """Return the unread slots of the primary that the standby has too, or the one of that name. Raises
     `BrokerError`."""
     unread = [slot for slot in await read_slots(server.primary, name) if not slot.active]
-    if not unread or not await is_second_server(server):
+    if not unread or not await reads_from_real_standby(server):
         return []
-    namesakes = await server.reader.value(_OWN)
-    return [slot for slot in unread if slot.name in namesakes]
+    names_on_standby = await server.reader.value(_OWN_LOGICAL_SLOTS)
+    return [slot for slot in unread if slot.name in names_on_standby]
 
 
-def left_sentence(slot: str) -> str:
-    """Describe such a slot, with the way to drop it."""
+def describe_abandoned_slot(slot: str) -> str:
+    """Describe a slot that was left on the primary, with the way to drop it."""
     return (
         f"the primary still has the slot {slot!r} from before log_host=, and keeps its log for it: drop it with "
         f"`streamfw postgres slots --drop {slot} --on-primary`"

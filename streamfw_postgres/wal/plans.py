@@ -10,8 +10,11 @@ from .change import LogSource, Wal
 
 
 class LogServer(msgspec.Struct, frozen=True):
-    """`primary` leads to the database in which the changes are made. `reader` leads to the server whose log is read,
-    which is the primary or one of its standbys. `schema` is the schema of streamfw's tables."""
+    """The servers that a slot involves.
+
+    `primary` leads to the database in which the changes are made. `reader` leads to the server whose log is read, which
+    is the primary or one of its standbys. `schema` is the schema of streamfw's tables.
+    """
 
     primary: DedicatedConnection
     reader: DedicatedConnection

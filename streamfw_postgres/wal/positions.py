@@ -16,171 +16,190 @@ from collections.abc import Sequence
 
 from streamfw.brokerkit.watermark import Watermark
 
-from .history import History
+from .history import TimelineHistory
 from .pgoutput import Event, Relation, Transaction
-from .progress import Progress
+from .progress import TransactionProgress
 
-_LONGEST_ID = 255  # bytes, in AMQP
+_MAX_ID_BYTES = 255  # bytes, in AMQP
 
 
-class Positions:
-    """The positions of one reader. `shard`: a part of the message ids, because each shard counts its own changes."""
+class ReaderPositions:
+    """Numbers the changes of one reader, makes their message ids, and finds the position that may be confirmed.
+
+    `shard` is a part of the message ids, because each shard counts its own changes.
+    """
 
     def __init__(self, shard: int) -> None:
-        self._shard = f".{shard}" if shard else ""
-        self._history = History(0, (0,), (0,))
-        self._place = (-1, "")  # the last position, and its text
-        self._next = 0
+        self._shard_suffix = f".{shard}" if shard else ""
+        self._history = TimelineHistory(0, (0,), (0,))
+        self._template_cache = (-1, "")  # the last position, and its `id_template`
+        self._next_number = 0
         self.reset()
 
     def reset(self) -> None:
         """Forget everything, because another process has it now. Numbers are not used again, because handlers of lost
         changes may still run."""
-        self._watermark = Watermark(self._next)
-        self._ends: deque[tuple[int, int]] = deque()  # of unsettled transactions: number, and position in the log
-        self._seen = (0, -1)  # the last change
-        self._last = (self._next, 0)  # the end of the last transaction
-        self._settled = self._next  # the number behind the last settled one
-        self._latest: Transaction | None = None  # of the last event
-        self.progress = Progress()
+        self._watermark = Watermark(self._next_number)
+        # Of unsettled transactions: number, and position in the log.
+        self._transaction_ends: deque[tuple[int, int]] = deque()
+        self._last_seen = (0, -1)  # the last change: the position of its transaction, and its index there
+        self._last_end = (self._next_number, 0)  # the end of the last transaction: number, and position in the log
+        self._settled_end = self._next_number  # the number behind the last settled transaction
+        self._latest_transaction: Transaction | None = None  # of the last event
+        self.progress = TransactionProgress()
         self.confirmed = 0
         """The position behind the last settled transaction."""
-        self.awaited: Transaction | None = None
+        self.awaited_transaction: Transaction | None = None
         """The transaction that has to come again on this connection."""
 
     @property
-    def reached(self) -> int:
+    def known_log_end(self) -> int:
         """The position until which the log is known to exist."""
-        return max(self.confirmed, self._last[1], self._latest.lsn if self._latest else 0)
+        return max(self.confirmed, self._last_end[1], self._latest_transaction.lsn if self._latest_transaction else 0)
 
     def resume(self, start: int) -> None:
-        """Begin a connection, on which the server sends everything from `start` on."""
-        latest = self._latest
-        end = self._last[1]
+        """Start a connection, on which the server sends everything from `start` on."""
+        latest = self._latest_transaction
+        end = self._last_end[1]
         comes_again = latest is not None and (latest.lsn >= start if latest.xid else latest.lsn > start)
-        self.awaited = latest if comes_again else None
+        self.awaited_transaction = latest if comes_again else None
         self.confirmed = max(start, min(self.confirmed, end))  # no transaction proves the idle part behind `end`
         if latest is not None:
-            self._seen = max(self._seen, (latest.lsn, -2))
+            self._last_seen = max(self._last_seen, (latest.lsn, -2))
 
-    def continues(self, events: Sequence[Event], position: int = 0) -> bool:
-        """Look for the awaited transaction. Return False if the log has passed its place without it. `position`: until
-        where the server has sent everything."""
-        if (awaited := self.awaited) is None:
+    def check_continuity(self, events: Sequence[Event], position: int = 0) -> bool:
+        """Search the events for the awaited transaction. Return False if the log has passed its position without it.
+
+        `position`: until where the server has sent everything.
+        """
+        if (awaited := self.awaited_transaction) is None:
             return True
         for event in events:
             if not isinstance(event, Relation):
-                one = event.transaction
-                if (one.lsn, one.committed_at, one.xid) == (awaited.lsn, awaited.committed_at, awaited.xid):
-                    self.awaited = None
+                transaction = event.transaction
+                if (transaction.lsn, transaction.committed_at, transaction.xid) == (
+                    awaited.lsn,
+                    awaited.committed_at,
+                    awaited.xid,
+                ):
+                    self.awaited_transaction = None
                     return True
                 # A message outside of a transaction comes before a commit with the same position.
-                if (one.lsn, one.xid > 0) >= (awaited.lsn, awaited.xid > 0):
+                if (transaction.lsn, transaction.xid > 0) >= (awaited.lsn, awaited.xid > 0):
                     return False
         return position <= awaited.lsn
 
-    def note(self, events: Sequence[Event]) -> None:
-        """Note the transaction of the last event that is shared out."""
-        for event in reversed(events) if self.awaited is None else ():
+    def record_latest(self, events: Sequence[Event]) -> None:
+        """Record the transaction of the last event that is distributed."""
+        for event in reversed(events) if self.awaited_transaction is None else ():
             if not isinstance(event, Relation):
-                self._latest = event.transaction
+                self._latest_transaction = event.transaction
                 return
 
     @property
-    def history(self) -> History:
+    def history(self) -> TimelineHistory:
         """Which server has written which part of the log."""
         return self._history
 
     @history.setter
-    def history(self, history: History) -> None:
+    def history(self, history: TimelineHistory) -> None:
         self._history = history
-        self._place = (-1, "")
+        self._template_cache = (-1, "")
 
-    def is_new(self, position: int, number: int) -> bool:
-        """Note a change by the position of its transaction and its place there. Return False if it was here before."""
-        if (position, number) <= self._seen:
+    def record_if_new(self, position: int, index: int) -> bool:
+        """Record a change by the position of its transaction and its index there.
+
+        Return False if it was seen before.
+        """
+        if (position, index) <= self._last_seen:
             return False
-        self._seen = position, number
+        self._last_seen = position, index
         return True
 
-    def identity(self, position: int, number: int) -> str:
+    def message_id(self, position: int, index: int) -> str:
         """Return the message id of a change."""
-        return self.id_template(position) % number
+        return self.id_template(position) % index
 
     def id_template(self, position: int) -> str:
-        """Return the message ids of a transaction, with ``%d`` for the place of the change."""
-        known, text = self._place
-        if known != position:  # the same for all changes of a transaction
-            text = f"{self._history.place(position)}.%d{self._shard}"
-            self._place = position, text
-        return text
+        """Return the message ids of a transaction, with ``%d`` for the index of the change."""
+        cached_position, template = self._template_cache
+        if cached_position != position:  # the same for all changes of a transaction
+            template = f"{self._history.place(position)}.%d{self._shard_suffix}"
+            self._template_cache = position, template
+        return template
 
-    def copy_identity(self, started: str, table: str, key: str) -> str:
+    def copy_message_id(self, started: str, table: str, key: str) -> str:
         """Return the message id of a copied row. `started` identifies the copy."""
         text = f"{self._history.system:x}.{started}.{table}.{key}"
-        return text if len(raw := text.encode()) <= _LONGEST_ID else hashlib.sha256(raw).hexdigest()
+        return text if len(raw := text.encode()) <= _MAX_ID_BYTES else hashlib.sha256(raw).hexdigest()
 
     # -- numbers
 
-    def number(self, count: int = 1) -> int:
-        """Return the first number for changes that are given to a source. `hold` follows before they can be settled."""
-        number = self._next
-        self._next = self._next + count
+    def allocate_numbers(self, count: int = 1) -> int:
+        """Return the first number for changes that are given to a source.
+
+        `track_allocated` follows before they can be settled.
+        """
+        number = self._next_number
+        self._next_number = self._next_number + count
         return number
 
-    def hold(self) -> int:
-        """Wait for the settlement of all numbers that were returned since the last call. Return how many those are."""
+    def track_allocated(self) -> int:
+        """Start tracking the settlement of all numbers that were allocated since the last call.
+
+        Return how many those are.
+        """
         end = self._watermark.end
-        if (count := self._next - end) > 0:
+        if (count := self._next_number - end) > 0:
             self._watermark.hold(end, count)
         return count
 
     def end_transaction(self, end: int) -> None:
-        """Note the end of a transaction. `end`: the position behind it."""
-        last = self._last[1]
-        self._last = self._next, max(end, last)
-        if end > last:  # otherwise it comes again after a lost connection
-            self._ends.append((self._next, end))
+        """Record the end of a transaction. `end`: the position behind it."""
+        last_end = self._last_end[1]
+        self._last_end = self._next_number, max(end, last_end)
+        if end > last_end:  # otherwise it comes again after a lost connection
+            self._transaction_ends.append((self._next_number, end))
 
     def settle(self, numbers: list[int]) -> None:
-        """Settle changes."""
+        """Record that the changes with these numbers are settled."""
         self._watermark.resolve_all(numbers)
 
     def confirm(self) -> int:
-        """Return the position until which the log is settled."""
+        """Advance `confirmed` and the bookmark over the settled changes, and return `confirmed`."""
         position = self._watermark.position
-        while self._ends and self._ends[0][0] <= position:
-            self._settled, self.confirmed = self._ends.popleft()
+        while self._transaction_ends and self._transaction_ends[0][0] <= position:
+            self._settled_end, self.confirmed = self._transaction_ends.popleft()
         if self.progress.runs:
             self.progress.advance(position)
         return self.confirmed
 
     @property
-    def open(self) -> int:
+    def unsettled_count(self) -> int:
         """The number of unsettled changes."""
         return self._watermark.open
 
     @property
     def all_settled(self) -> bool:
         """Whether everything is settled that has arrived."""
-        return not (self._ends or self._watermark.open)
+        return not (self._transaction_ends or self._watermark.open)
 
     @property
-    def inside(self) -> bool:
+    def is_in_transaction(self) -> bool:
         """Whether the last transaction has not ended yet."""
-        return self._next > self._last[0]
+        return self._next_number > self._last_end[0]
 
     @property
     def end(self) -> int:
         """One past the last number."""
-        return self._next
+        return self._next_number
 
-    def settled_until(self, number: int) -> bool:
+    def is_settled_until(self, number: int) -> bool:
         """Return whether everything before a number is settled."""
         return self._watermark.position >= number
 
-    def begun(self) -> float:
-        """Return the number behind the last transaction that is partly settled."""
+    def end_of_partly_settled(self) -> float:
+        """Return the number behind the last transaction that is partly settled. Infinity if its end has not arrived."""
         position = self._watermark.position
-        ends = (self._settled, *(number for number, _ in self._ends))
+        ends = (self._settled_end, *(number for number, _ in self._transaction_ends))
         return next((end for end in ends if position <= end and not self._watermark.behind(end - 1)), math.inf)

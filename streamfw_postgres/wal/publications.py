@@ -17,26 +17,36 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 
 from .change import OPERATIONS, Wal
-from .identities import GENERATED, PUBLISH_GENERATED, Entry, Member, advice, gap, prove_writes, trees, write_fault
+from .identities import (
+    GENERATED_COLUMNS_VERSION,
+    PUBLISH_GENERATED,
+    PublicationEntry,
+    TableOrPartition,
+    identity_fault,
+    read_partition_trees,
+    suggest_remedy,
+    verify_writes,
+    write_fault,
+)
 from .plans import SlotPlan
-from .shards import filter_of, modulus_of, remainder_of
+from .shards import shard_count_in, shard_filter, shard_index_in
 from .tables import check_readable
 
-_OURS: Final = "Made by streamfw."
-_FRESH: Final = "Made by streamfw, and waiting for its first slot."
+_OUR_COMMENT: Final = "Made by streamfw."
+_FRESH_COMMENT: Final = "Made by streamfw, and waiting for its first slot."
 _WRITES: Final = frozenset({"update", "delete"})
 _VIA_ROOT: Final = "publish_via_partition_root = true"  # changes have the table's name, and not that of a partition
-_LOCK: Final = "select pg_advisory_xact_lock(7377, 22433)"
-_TABLES: Final = """
+_LOCK_PUBLICATIONS: Final = "select pg_advisory_xact_lock(7377, 22433)"
+_FIND_TABLES: Final = """
 select c.oid, c.relkind::text from unnest($1::text[], $2::text[]) with ordinality t (namespace, name, place)
 left join pg_namespace n on n.nspname = t.namespace
 left join pg_class c on c.relnamespace = n.oid and c.relname = t.name order by t.place"""
-_NAMESAKE: Final = """
+_SIMILAR_TABLE: Final = """
 select concat(nullif(schemaname, 'public') || '.', tablename) from pg_tables
 where lower(tablename) = lower(trim($1)) order by 1 limit 1"""
 _NOT_LOGGED: Final = {"v": "a view", "m": "a materialized view", "f": "a foreign table"}
-# $1 table, $2 tables with a subscriber.
-_HEIR: Final = """
+# $1 table, $2 tables with a subscriber. Finds a table without a subscriber that inherits from it.
+_CHILD_TABLE: Final = """
 select c.oid::regclass::text from pg_inherits i join pg_class c on c.oid = i.inhrelid
 where i.inhparent = $1 and not c.relispartition and c.oid <> all($2::oid[])"""
 # Columns that older servers lack are read by way of JSON.
@@ -56,53 +66,53 @@ from pg_publication_tables t join pg_publication p using (pubname)
 join pg_namespace n on n.nspname = t.schemaname join pg_class c on c.relnamespace = n.oid and c.relname = t.tablename
 left join pg_publication_rel r on r.prpubid = p.oid and r.prrelid = c.oid
 where t.pubname = $1"""
-_FILTER: Final = """
+_ROW_FILTER: Final = """
 select coalesce(to_jsonb(t) ->> 'rowfilter', '') from pg_publication_tables t where pubname = $1 limit 1"""
 
 
-class Review(msgspec.Struct):
-    """The state of a slot's publication."""
+class PublicationReview(msgspec.Struct):
+    """The state of a slot's publication, compared with what its subscribers need."""
 
     tables: dict[int, Wal]
     """The tables with a subscriber, by oid."""
-    trees: dict[int, list[Member]]
+    trees: dict[int, list[TableOrPartition]]
     """These and all published tables, with their partitions."""
-    entries: dict[int, Entry]
+    entries: dict[int, PublicationEntry]
     """The published tables."""
     operations: Sequence[str] = ()
-    """The published operations, after `missing`."""
+    """The published operations, after `missing_sql`."""
     exists: bool = False
-    ours: bool = True
-    fresh: bool = True
+    is_ours: bool = True
+    is_fresh: bool = True
     """True until a slot was created for it."""
-    missing: list[str] = []
+    missing_sql: list[str] = []
     """The statements that create or extend it."""
     broken: list[str] = []
     """Sentences about writes that fail because of it."""
-    mend: str | None = None
+    repair_sql: str | None = None
     """The statement that ends some of those, as after an upgrade to Postgres 18. A start does not need it."""
     warnings: list[str] = []
 
     @property
-    def added(self) -> dict[int, Wal]:
+    def tables_to_add(self) -> dict[int, Wal]:
         """The tables that it lacks."""
         return {oid: source for oid, source in self.tables.items() if oid not in self.entries}
 
     def skips_others(self, plan: SlotPlan) -> bool:
         """Return whether the changes of published tables without a subscriber are skipped."""
-        shared = any(source.slot is not None for source in plan.sources)
-        return any(source.skip_other_tables for source in plan.sources) or not (self.ours or shared)
+        has_named_slot = any(source.slot is not None for source in plan.sources)
+        return any(source.skip_other_tables for source in plan.sources) or not (self.is_ours or has_named_slot)
 
     def remedy_for_others(self, plan: SlotPlan, oids: Sequence[int]) -> str:
         """Return what to do about published tables without a subscriber. It also has to work for ``capture``."""
-        if not self.ours:
+        if not self.is_ours:
             return "read all tables of the slot in this process, or take the others out of your publication"
         tables = ", ".join(f"only {self.trees[oid][0].name}" for oid in oids)
         drop = f"alter publication {quoted(plan.publication)} drop table {tables}"
         return f"read all tables of the slot in this process, or give up these changes with `{drop}`"
 
 
-class _Options(msgspec.Struct, frozen=True):
+class _PublicationOptions(msgspec.Struct, frozen=True):
     """The options that a publication has now. A missing one has none."""
 
     operations: frozenset[str] = frozenset()
@@ -110,94 +120,108 @@ class _Options(msgspec.Struct, frozen=True):
     via_root: bool = False
 
     @classmethod
-    def of(cls, known: asyncpg.Record | None) -> _Options:
-        if known is None:
+    def from_row(cls, publication_row: asyncpg.Record | None) -> _PublicationOptions:
+        if publication_row is None:
             return cls()
-        return cls(frozenset(known["operations"]), bool(known["generated"]), known["pubviaroot"])
+        return cls(
+            frozenset(publication_row["operations"]), bool(publication_row["generated"]), publication_row["pubviaroot"]
+        )
 
 
-async def subscribed(plan: SlotPlan, sql: asyncpg.Connection) -> dict[int, Wal]:
+async def read_subscribed_tables(plan: SlotPlan, session: asyncpg.Connection) -> dict[int, Wal]:
     """Return the tables with a subscriber, by oid. Raises `BrokerRefused` if one is missing."""
     tables: dict[int, Wal] = {}
-    rows = await sql.fetch(_TABLES, [one.place[0] for one in plan.tables], [one.place[1] for one in plan.tables])
-    for source, (oid, kind) in zip(plan.tables, rows, strict=True):
-        if kind in _NOT_LOGGED:
+    rows = await session.fetch(
+        _FIND_TABLES, [source.place[0] for source in plan.tables], [source.place[1] for source in plan.tables]
+    )
+    for source, (oid, relkind) in zip(plan.tables, rows, strict=True):
+        if relkind in _NOT_LOGGED:
             raise BrokerRefused(
-                f"Postgres: {source.table!r} is {_NOT_LOGGED[kind]}, and the log has only the changes of tables: "
+                f"Postgres: {source.table!r} is {_NOT_LOGGED[relkind]}, and the log has only the changes of tables: "
                 "subscribe to those that it reads"
             )
-        if kind not in ("r", "p"):
-            other = await sql.fetchval(_NAMESAKE, source.place[1])
-            hint = f"; did you mean {other!r}?" if other else ""
+        if relkind not in ("r", "p"):
+            similar_table = await session.fetchval(_SIMILAR_TABLE, source.place[1])
+            hint = f"; did you mean {similar_table!r}?" if similar_table else ""
             raise BrokerRefused(f"Postgres: there is no table {source.table!r}: create it, or rename it back{hint}")
         tables[oid] = source
     return tables
 
 
-async def review(plan: SlotPlan, sql: asyncpg.Connection) -> Review:
+async def review_publication(plan: SlotPlan, session: asyncpg.Connection) -> PublicationReview:
     """Return the state of a publication. Raises `BrokerRefused` if it lacks something that we must not add."""
-    tables = await subscribed(plan, sql)
-    known = await sql.fetchrow(_PUBLICATION, plan.publication)
-    rows = await sql.fetch(_ENTRIES, plan.publication) if known else []
-    entries = {oid: Entry(*facts) for oid, _, *facts in rows}
-    found = Review(tables, await trees(sql, {*tables, *entries}), entries)
-    _check_shards(plan, found)
-    if known is not None:
-        found.exists = True
-        found.fresh = known["comment"] == _FRESH
-        found.ours = all(row["named"] for row in rows) and _is_ours(plan, known, found)
-    options = _Options.of(known)
-    if found.ours:
-        await _review_ours(plan, sql, found, options)
+    tables = await read_subscribed_tables(plan, session)
+    publication_row = await session.fetchrow(_PUBLICATION, plan.publication)
+    rows = await session.fetch(_ENTRIES, plan.publication) if publication_row else []
+    entries = {oid: PublicationEntry(*facts) for oid, _, *facts in rows}
+    state = PublicationReview(tables, await read_partition_trees(session, {*tables, *entries}), entries)
+    _check_shards(plan, state)
+    if publication_row is not None:
+        state.exists = True
+        state.is_fresh = publication_row["comment"] == _FRESH_COMMENT
+        state.is_ours = all(row["named"] for row in rows) and _is_ours(plan, publication_row, state)
+    options = _PublicationOptions.from_row(publication_row)
+    if state.is_ours:
+        await _review_own_publication(plan, session, state, options)
     else:
-        found.operations = [one for one in OPERATIONS if one in options.operations]
-        await _check_tables(plan, sql, found, options.generated, widens=False)
-        _check_theirs(plan, found, options.via_root)
-    others = sorted(entries.keys() - tables.keys())
-    if others and not found.skips_others(plan):
-        names = ", ".join(found.trees[oid][0].name for oid in others)
-        found.warnings.append(
+        state.operations = [operation for operation in OPERATIONS if operation in options.operations]
+        await _check_tables(plan, session, state, options.generated, widens=False)
+        _check_user_publication(plan, state, options.via_root)
+    unsubscribed = sorted(entries.keys() - tables.keys())
+    if unsubscribed and not state.skips_others(plan):
+        names = ", ".join(state.trees[oid][0].name for oid in unsubscribed)
+        state.warnings.append(
             f"publication {plan.publication!r} has tables that this process does not read ({names}), so it stops at "
-            f"their next change: {found.remedy_for_others(plan, others)}"
+            f"their next change: {state.remedy_for_others(plan, unsubscribed)}"
         )
-    return found
+    return state
 
 
-async def _review_ours(plan: SlotPlan, sql: asyncpg.Connection, found: Review, options: _Options) -> None:
-    """Note the statements that create or extend a publication of our own. One with tables loses no operation."""
-    wanted: set[str] = {one for source in plan.tables for one in source.published}
-    if found.entries:
+async def _review_own_publication(
+    plan: SlotPlan, session: asyncpg.Connection, state: PublicationReview, options: _PublicationOptions
+) -> None:
+    """Record the statements that create or extend a publication of our own. One with tables loses no operation."""
+    wanted: set[str] = {operation for source in plan.tables for operation in source.published}
+    if state.entries:
         wanted |= options.operations
-    found.operations = [one for one in OPERATIONS if one in wanted]
+    state.operations = [operation for operation in OPERATIONS if operation in wanted]
     new_operations = wanted - options.operations
-    must_change = not found.exists or bool(found.added or new_operations)
-    await _check_tables(plan, sql, found, must_change or options.generated, widens=bool(new_operations & _WRITES))
+    must_change = not state.exists or bool(state.tables_to_add or new_operations)
+    await _check_tables(plan, session, state, must_change or options.generated, widens=bool(new_operations & _WRITES))
     if must_change:
-        lacks_generated = not options.generated and any(tree[0].stored for tree in found.trees.values())
-        outdated = wanted != options.operations or lacks_generated or not options.via_root
-        found.missing = await _statements(plan, sql, found, outdated)
+        lacks_generated = not options.generated and any(tree[0].stored for tree in state.trees.values())
+        is_outdated = wanted != options.operations or lacks_generated or not options.via_root
+        state.missing_sql = await _missing_statements(plan, session, state, is_outdated)
 
 
-def _is_ours(plan: SlotPlan, known: asyncpg.Record, found: Review) -> bool:
-    if known["comment"] in (_OURS, _FRESH):
+def _is_ours(plan: SlotPlan, publication_row: asyncpg.Record, state: PublicationReview) -> bool:
+    """Return whether streamfw has made a publication: by its comment, or else by its name and form."""
+    if publication_row["comment"] in (_OUR_COMMENT, _FRESH_COMMENT):
         return True
-    entries = found.entries.values()
-    if known["puballtables"] or any(one.listed or (one.condition and plan.shards == 1) for one in entries):
+    entries = state.entries.values()
+    if publication_row["puballtables"] or any(
+        entry.column_list or (entry.condition and plan.shards == 1) for entry in entries
+    ):
         return False
     if all(source.publication is None for source in plan.sources):
-        return bool(known["pubviaroot"]) or not entries
+        return bool(publication_row["pubviaroot"]) or not entries
     # We always set this option. A user has no reason to, without a partitioned table.
-    return bool(known["pubviaroot"]) and not known["comment"] and all(tree[0].has_rows for tree in found.trees.values())
+    return (
+        bool(publication_row["pubviaroot"])
+        and not publication_row["comment"]
+        and all(tree[0].has_rows for tree in state.trees.values())
+    )
 
 
-def _check_shards(plan: SlotPlan, found: Review) -> None:
-    for oid, entry in found.entries.items():
-        count = modulus_of(entry.condition) or 1
-        if count != plan.shards and (oid in found.tables or found.added):
-            raise _other_number(plan.slot, count, plan.shards)
+def _check_shards(plan: SlotPlan, state: PublicationReview) -> None:
+    """Raise `BrokerRefused` if the publication's filters are for another number of shards."""
+    for oid, entry in state.entries.items():
+        count = shard_count_in(entry.condition) or 1
+        if count != plan.shards and (oid in state.tables or state.tables_to_add):
+            raise _shard_count_error(plan.slot, count, plan.shards)
 
 
-def _other_number(slot: str, count: int, wanted: int) -> BrokerRefused:
+def _shard_count_error(slot: str, count: int, wanted: int) -> BrokerRefused:
     return BrokerRefused(
         f"Postgres: the changes of slot {slot!r} are divided into {count} shards, and the app has shards={wanted}: use "
         f"shards={count}, or change the number to {wanted} with `streamfw postgres reshard --app MODULE:APP` or "
@@ -205,192 +229,203 @@ def _other_number(slot: str, count: int, wanted: int) -> BrokerRefused:
     )
 
 
-async def number_of(publication: str, sql: asyncpg.Connection) -> int | None:
+async def read_shard_count(publication: str, session: asyncpg.Connection) -> int | None:
     """Return the number of shards in a publication's filter. None if it is missing, or has no table."""
-    condition = await sql.fetchval(_FILTER, publication)
-    return None if condition is None else modulus_of(condition) or 1
+    condition = await session.fetchval(_ROW_FILTER, publication)
+    return None if condition is None else shard_count_in(condition) or 1
 
 
-async def shard_of(publication: str, sql: asyncpg.Connection) -> int | None:
+async def read_shard_index(publication: str, session: asyncpg.Connection) -> int | None:
     """Return the shard that a publication selects. None if it is missing, or has no table."""
-    if (condition := await sql.fetchval(_FILTER, publication)) is None:
+    if (condition := await session.fetchval(_ROW_FILTER, publication)) is None:
         return None
-    return remainder_of(condition) if modulus_of(condition) else 0
+    return shard_index_in(condition) if shard_count_in(condition) else 0
 
 
-async def selects_nothing(publication: str, sql: asyncpg.Connection) -> bool:
+async def selects_nothing(publication: str, session: asyncpg.Connection) -> bool:
     """Return whether a publication has the filter of a surplus slot."""
-    condition = await sql.fetchval(_FILTER, publication) or ""
-    count = modulus_of(condition)
-    return count is not None and remainder_of(condition) >= count
+    condition = await session.fetchval(_ROW_FILTER, publication) or ""
+    count = shard_count_in(condition)
+    return count is not None and shard_index_in(condition) >= count
 
 
-async def check_number(first: str, wanted: int, sql: asyncpg.Connection) -> None:
-    """Raise `BrokerRefused` if there is another number of shards. `first`: the slot of the first one."""
-    if (count := await number_of(first, sql)) not in (None, wanted):
-        raise _other_number(first, count or 1, wanted)
+async def check_shard_count(first_slot: str, wanted: int, session: asyncpg.Connection) -> None:
+    """Raise `BrokerRefused` if there is another number of shards. `first_slot`: the slot of the first one."""
+    if (count := await read_shard_count(first_slot, session)) not in (None, wanted):
+        raise _shard_count_error(first_slot, count or 1, wanted)
 
 
-async def _check_tables(plan: SlotPlan, sql: asyncpg.Connection, found: Review, generated: bool, widens: bool) -> None:
-    """Refuse the faults that a change of the publication would cause, and note those that exist already."""
-    version = sql.get_server_version().major
-    for oid, tree in found.trees.items():
-        source = found.tables.get(oid)
-        is_new = oid not in found.entries
-        entry = found.entries.get(oid, Entry())
-        if source is not None and (unseen := await _unseen_rows(sql, tree, found)):
+async def _check_tables(
+    plan: SlotPlan, session: asyncpg.Connection, state: PublicationReview, has_generated: bool, widens: bool
+) -> None:
+    """Refuse the faults that a change of the publication would cause, and record those that exist already.
+
+    `has_generated`: it will have the generated columns. `widens`: it will newly publish updates or deletes.
+    """
+    version = session.get_server_version().major
+    for oid, tree in state.trees.items():
+        source = state.tables.get(oid)
+        is_new = oid not in state.entries
+        entry = state.entries.get(oid, PublicationEntry())
+        if source is not None and (unseen := await _describe_unseen_rows(session, tree, state)):
             if is_new:
                 raise BrokerRefused(f"Postgres: {unseen}")
-            found.warnings.append(unseen)
-        if not _WRITES.intersection(found.operations):
+            state.warnings.append(unseen)
+        if not _WRITES.intersection(state.operations):
             continue
-        fault = write_fault(tree, entry, version, generated)
-        if reason := fault or (source is not None and gap(tree, version)):
-            remedy = await advice(sql, tree, entry, plan.publication)
+        fault = write_fault(tree, entry, version, has_generated)
+        if reason := fault or (source is not None and identity_fault(tree, version)):
+            remedy = await suggest_remedy(session, tree, entry, plan.publication)
             if is_new or widens:
                 raise BrokerRefused(
                     f"Postgres: {reason}, so its updates and deletes cannot be published: {remedy}, or choose "
                     "Wal(.., operations=('insert',)) with a slot and a publication of its own"
                 )
             if fault:
-                found.broken.append(f"publication {plan.publication!r} makes writes fail, because {reason}: {remedy}")
-                if found.ours and not write_fault(tree, entry, version, True):
-                    found.mend = f"alter publication {quoted(plan.publication)} set ({PUBLISH_GENERATED})"
+                state.broken.append(f"publication {plan.publication!r} makes writes fail, because {reason}: {remedy}")
+                if state.is_ours and not write_fault(tree, entry, version, True):
+                    state.repair_sql = f"alter publication {quoted(plan.publication)} set ({PUBLISH_GENERATED})"
             else:
-                found.warnings.append(f"{reason}, so its updates and deletes may lack their key: {remedy}")
+                state.warnings.append(f"{reason}, so its updates and deletes may lack their key: {remedy}")
         elif source is not None and not tree[0].has_rows and not tree[0].immediate_key:
-            found.warnings.append(
+            state.warnings.append(
                 f"each new partition of {tree[0].name} needs a replica identity, or its updates and deletes fail"
             )
 
 
-async def _unseen_rows(sql: asyncpg.Connection, tree: Sequence[Member], found: Review) -> str | None:
+async def _describe_unseen_rows(
+    session: asyncpg.Connection, tree: Sequence[TableOrPartition], state: PublicationReview
+) -> str | None:
     """Return a sentence about rows of a table whose changes do not arrive, or None."""
-    for one in tree:
-        if not one.logged:
-            return f"{one.name} is unlogged or foreign, so its changes are not in the log: make it a logged table"
-    if heir := await sql.fetchval(_HEIR, tree[0].oid, list(found.tables)):
+    for table in tree:
+        if not table.logged:
+            return f"{table.name} is unlogged or foreign, so its changes are not in the log: make it a logged table"
+    if child := await session.fetchval(_CHILD_TABLE, tree[0].oid, list(state.tables)):
         return (
-            f"{heir} inherits from {tree[0].name}, and its changes have its own name: subscribe to it with the same "
+            f"{child} inherits from {tree[0].name}, and its changes have its own name: subscribe to it with the same "
             "slot=, or name a publication of your own that has only the parent"
         )
     return None
 
 
-def _check_theirs(plan: SlotPlan, found: Review, via_root: bool) -> None:
+def _check_user_publication(plan: SlotPlan, state: PublicationReview, via_root: bool) -> None:
     """Check that the user's publication has what the subscribers need."""
     name = quoted(plan.publication)
-    for oid, source in found.added.items():
-        tree = found.trees[oid]
+    for oid, source in state.tables_to_add.items():
+        tree = state.trees[oid]
         steps = [] if via_root or tree[0].has_rows else [f"alter publication {name} set ({_VIA_ROOT})"]
-        if not steps or not any(one.oid in found.entries for one in tree):
+        if not steps or not any(table.oid in state.entries for table in tree):
             steps.append(f"alter publication {name} add table only {tree[0].name}")
         raise BrokerRefused(
             f"Postgres: your publication {plan.publication!r} lacks table {source.table!r}, so its changes are missed: "
             f"execute `{'; '.join(steps)}`"
         )
     for source in plan.tables:
-        if lacking := [one for one in source.published if one not in found.operations]:
+        if lacking := [operation for operation in source.published if operation not in state.operations]:
             text = (
                 f"your publication {plan.publication!r} does not publish {', '.join(lacking)}: choose "
-                f"Wal({source.table!r}, operations={tuple(found.operations)!r}), or another publication"
+                f"Wal({source.table!r}, operations={tuple(state.operations)!r}), or another publication"
             )
             if source.operations != OPERATIONS:
                 raise BrokerRefused(f"Postgres: {text}")
-            found.warnings.append(text)
+            state.warnings.append(text)
 
 
-async def _statements(plan: SlotPlan, sql: asyncpg.Connection, found: Review, outdated: bool) -> list[str]:
-    """Return the SQL for our publication. `outdated`: its options have to change."""
+async def _missing_statements(
+    plan: SlotPlan, session: asyncpg.Connection, state: PublicationReview, is_outdated: bool
+) -> list[str]:
+    """Return the SQL for our publication. `is_outdated`: its options have to change."""
     name = quoted(plan.publication)
     entries = []
-    if not found.tables:  # messages belong to no publication, but the server wants one
+    if not state.tables:  # messages belong to no publication, but the server wants one
         return [f"create publication {name}"]
-    for oid, source in found.added.items():
-        entries.append(await _entry(plan, sql, oid, source))
+    for oid, source in state.tables_to_add.items():
+        entries.append(await _table_clause(plan, session, oid, source))
         if source.snapshot or source.reselect:
-            await check_readable(sql, oid, source)
-    options = f"publish = '{', '.join(found.operations)}', {_VIA_ROOT}"
-    if sql.get_server_version().major >= GENERATED:
+            await check_readable(session, oid, source)
+    options = f"publish = '{', '.join(state.operations)}', {_VIA_ROOT}"
+    if session.get_server_version().major >= GENERATED_COLUMNS_VERSION:
         options += f", {PUBLISH_GENERATED}"  # always, because such a column may join the identity later
-    if not found.exists:
+    if not state.exists:
         return [f"create publication {name} for table {', '.join(entries)} with ({options})"]
-    first = [f"alter publication {name} set ({options})"] if outdated else []
-    return first + [f"alter publication {name} add table {one}" for one in entries]
+    set_options = [f"alter publication {name} set ({options})"] if is_outdated else []
+    return set_options + [f"alter publication {name} add table {entry}" for entry in entries]
 
 
-async def _entry(plan: SlotPlan, sql: asyncpg.Connection, oid: int, source: Wal) -> str:
+async def _table_clause(plan: SlotPlan, session: asyncpg.Connection, oid: int, source: Wal) -> str:
     """Return a table with its filter. That of a surplus slot selects no row."""
-    only = "only " if await sql.fetchval(_HEIR, oid, []) else ""
+    only = "only " if await session.fetchval(_CHILD_TABLE, oid, []) else ""
     table = f"{only}{'.'.join(map(quoted, source.place))}"
     if plan.shards == 1 and not plan.is_surplus:
         return table
-    return f"{table} where ({await filter_of(sql, source.place, plan.shard, plan.shards)})"
+    return f"{table} where ({await shard_filter(session, source.place, plan.shard, plan.shards)})"
 
 
-async def redivide(plan: SlotPlan, sql: asyncpg.Connection) -> list[str]:
+async def replace_shard_filters(plan: SlotPlan, session: asyncpg.Connection) -> list[str]:
     """Give our publication the filter of `plan`, in the open transaction. Return the statements."""
-    await sql.execute(_LOCK)
+    await session.execute(_LOCK_PUBLICATIONS)
     name = quoted(plan.publication)
-    published = (await sql.fetch(_PUBLICATION, plan.publication))[0]["operations"]
-    entries = [await _entry(plan, sql, *one) for one in (await subscribed(plan, sql)).items()]
+    published = (await session.fetch(_PUBLICATION, plan.publication))[0]["operations"]
+    entries = [
+        await _table_clause(plan, session, *table) for table in (await read_subscribed_tables(plan, session)).items()
+    ]
     statements = [f"alter publication {name} set table {', '.join(entries)}"]
-    wanted = {*published} - {"truncate"} | {one for source in plan.tables for one in source.published}
+    wanted = {*published} - {"truncate"} | {operation for source in plan.tables for operation in source.published}
     if wanted != {*published}:
-        operations = ", ".join(one for one in OPERATIONS if one in wanted)
+        operations = ", ".join(operation for operation in OPERATIONS if operation in wanted)
         statements.append(f"alter publication {name} set (publish = '{operations}')")
-    await sql.execute("; ".join(statements))
+    await session.execute("; ".join(statements))
     return statements
 
 
-async def publish(plan: SlotPlan, sql: asyncpg.Connection) -> Review:
+async def create_or_extend_publication(plan: SlotPlan, session: asyncpg.Connection) -> PublicationReview:
     """Create or extend our publication in one transaction, which also proves that its tables accept writes. Return the
     state before. Raises `BrokerRefused`, and then nothing has changed."""
-    async with sql.transaction():
-        await sql.execute(_LOCK)
-        found = await review(plan, sql)
-        for statement in found.missing:
+    async with session.transaction():
+        await session.execute(_LOCK_PUBLICATIONS)
+        state = await review_publication(plan, session)
+        for statement in state.missing_sql:
             try:
-                await sql.execute(statement)
+                await session.execute(statement)
             except asyncpg.InsufficientPrivilegeError as error:
                 raise BrokerRefused(
                     f"Postgres: {error.args[0]}: let the owner of the tables, with the right to create in the "
-                    f"database, execute `{'; '.join(found.missing)}`"
+                    f"database, execute `{'; '.join(state.missing_sql)}`"
                 ) from error
             except asyncpg.FeatureNotSupportedError as error:
                 raise BrokerRefused(
                     f"Postgres: Wal(shards=) cannot divide this key: {' '.join(str(error).split())} Leave out shards="
                 ) from error
-        if not found.exists:
-            await sql.execute(f"comment on publication {quoted(plan.publication)} is '{_FRESH}'")
-        if found.missing:
-            after = await review(plan, sql)
-            for source in after.added.values():
+        if not state.exists:
+            await session.execute(f"comment on publication {quoted(plan.publication)} is '{_FRESH_COMMENT}'")
+        if state.missing_sql:
+            after = await review_publication(plan, session)
+            for source in after.tables_to_add.values():
                 raise BrokerRefused(
                     f"Postgres: {source.table!r} is a partition of another table of slot {plan.slot!r}, which gets its "
                     "changes: give it a slot of its own"
                 )
-            await prove_writes(sql, [one for tree in after.trees.values() for one in tree], after.operations)
-    return found
+            await verify_writes(session, [table for tree in after.trees.values() for table in tree], after.operations)
+    return state
 
 
-async def mend_writes(plan: SlotPlan, sql: asyncpg.Connection) -> Review:
-    """Execute `Review.mend`, if the user owns the publication. Return the state afterwards."""
-    if (statement := (await review(plan, sql)).mend) is not None:
-        with suppress(asyncpg.InsufficientPrivilegeError):  # `Review.broken` then names the statement
-            await sql.execute(statement)
-    return await review(plan, sql)
+async def repair_writes(plan: SlotPlan, session: asyncpg.Connection) -> PublicationReview:
+    """Execute `PublicationReview.repair_sql`, if the user owns the publication. Return the state afterwards."""
+    if (statement := (await review_publication(plan, session)).repair_sql) is not None:
+        with suppress(asyncpg.InsufficientPrivilegeError):  # `PublicationReview.broken` then names the statement
+            await session.execute(statement)
+    return await review_publication(plan, session)
 
 
-async def has_had_slot(publication: str, sql: asyncpg.Connection) -> bool:
+async def has_had_slot(publication: str, session: asyncpg.Connection) -> bool:
     """Return whether a publication exists, and does not wait for its first slot."""
-    known = await sql.fetchrow(_PUBLICATION, publication)
-    return known is not None and known["comment"] != _FRESH
+    publication_row = await session.fetchrow(_PUBLICATION, publication)
+    return publication_row is not None and publication_row["comment"] != _FRESH_COMMENT
 
 
-async def note_slot(plan: SlotPlan, sql: asyncpg.Connection) -> None:
-    """Note that a fresh publication has its slot. A later slot for it has missed changes."""
+async def record_first_slot(plan: SlotPlan, session: asyncpg.Connection) -> None:
+    """Record in its comment that a fresh publication has its slot. A later slot for it has missed changes."""
     try:
-        await sql.execute(f"comment on publication {quoted(plan.publication)} is '{_OURS}'")
+        await session.execute(f"comment on publication {quoted(plan.publication)} is '{_OUR_COMMENT}'")
     except asyncpg.InsufficientPrivilegeError:
         pass  # another user owns it, and only a warning depends on this

@@ -17,14 +17,17 @@ import msgspec
 from .pgoutput import UNCHANGED, ChangedRow, Relation
 from .values import Writer, text_json
 
-_LENGTH: Final = struct.Struct("!i").unpack_from
-_TEXT: Final = 116
+_unpack_int32: Final = struct.Struct("!i").unpack_from
+_TEXT_VALUE: Final = 116  # the letter t, with which pgoutput begins a value in text form
 _encode: Final = msgspec.json.encode
 
 
 class JsonColumn(NamedTuple):
-    """A column in a JSON object. `name`: in JSON. `null`, `unchanged`: the JSON for those values. None leaves the
-    column out."""
+    """A column in a JSON object.
+
+    `place`: its index in the row. `name`: in JSON. `null`, `unchanged`: the JSON for those values. None leaves the
+    column out.
+    """
 
     place: int
     name: bytes
@@ -33,12 +36,12 @@ class JsonColumn(NamedTuple):
     unchanged: bytes | None = None
 
 
-def literal(value: object) -> bytes:
+def json_literal(value: object) -> bytes:
     """Return the JSON of a value as a part of a ``%`` template."""
     return _encode(value).replace(b"%", b"%%")
 
 
-def committed_at(row: ChangedRow) -> bytes:
+def committed_at_json(row: ChangedRow) -> bytes:
     """Return the time of the commit in JSON."""
     return _encode(datetime.fromtimestamp(row.transaction.committed_at, UTC))
 
@@ -48,8 +51,8 @@ def json_object(columns: Sequence[JsonColumn], image: list[Any] | None) -> bytes
     if image is None:
         return b"null"
     pairs = []
-    for place, name, write, null, unchanged in columns:
-        raw = image[place]
+    for index, name, write, null, unchanged in columns:
+        raw = image[index]
         value = null if raw is None else unchanged if raw is UNCHANGED else write(raw)
         if value is not None:
             pairs.append(b"%b:%b" % (name, value))
@@ -65,11 +68,14 @@ class RowJson:
 
     @classmethod
     def plain(cls, relation: Relation) -> RowJson:
-        """Return the one for the values of `Change`."""
-        every = [JsonColumn(at, _encode(one.name), relation.types[at].json) for at, one in enumerate(relation.columns)]
-        return cls(every, [one for one in every if relation.columns[one.place].key])
+        """Return the writer for the values of `Change`, with all columns."""
+        columns = [
+            JsonColumn(index, _encode(column.name), relation.types[index].json)
+            for index, column in enumerate(relation.columns)
+        ]
+        return cls(columns, [column for column in columns if relation.columns[column.place].key])
 
-    def parts(self, row: ChangedRow) -> tuple[bytes, bytes, bytes]:
+    def change_parts(self, row: ChangedRow) -> tuple[bytes, bytes, bytes]:
         """Return ``after``, ``before`` and ``key`` of a `Change`."""
         old, new = row.images()
         before = json_object(self.columns, old) if old is not None and row.has_old_row else b"null"
@@ -77,40 +83,44 @@ class RowJson:
 
     @staticmethod
     def template(row: ChangedRow) -> bytes:
-        """Return a `Change` with places for its `parts`."""
+        """Return the JSON of a `Change`, with placeholders for its `change_parts`."""
         return (
             b'{"operation":"%b","table":%b,"after":%%b,"before":%%b,"key":%%b,"committed_at":%b,"lsn":%d,"xid":%d}'
         ) % (
             row.operation.encode(),
-            literal(row.relation.name),
-            committed_at(row),
+            json_literal(row.relation.name),
+            committed_at_json(row),
             row.transaction.lsn,
             row.transaction.xid,
         )
 
     def change(self, row: ChangedRow) -> bytes:
-        """Return a `Change`."""
-        return self.template(row) % self.parts(row)
+        """Return the JSON of a `Change`."""
+        return self.template(row) % self.change_parts(row)
 
     @cached_property
-    def inserted(self) -> Callable[[bytes], tuple[bytes, bytes]]:
-        """The function from the data of an insert to its row and its key."""
-        names: dict[str, Any] = {"length": _LENGTH, "encode": _encode}
-        variables = {one: f"v{number}" for number, one in enumerate((*self.columns, *self.key))}
+    def insert_reader(self) -> Callable[[bytes], tuple[bytes, bytes]]:
+        """The generated function from the data of an insert to the JSON of its row and its key.
+
+        In its source, ``d`` is the data, ``p`` the position of the next value, and ``a`` the start of the current one's
+        text. The first value is at byte 8.
+        """
+        namespace: dict[str, Any] = {"length": _unpack_int32, "encode": _encode}
+        variables = {column: f"v{number}" for number, column in enumerate((*self.columns, *self.key))}
         inline: dict[Writer, str] = {bytes: "d[a:p]", text_json: "encode(d[a:p].decode())"}
         lines = ["def read(d):", " p = 8"]
-        for place in range(max((one.place + 1 for one in variables), default=0)):
-            here = [(one, name) for one, name in variables.items() if one.place == place]
-            names |= {f"write_{name}": one.write for one, name in here}
-            lines += [f" if d[p] == {_TEXT}:", "  a = p + 5", "  p = a + length(d, p + 1)[0]"]
-            lines += [f"  {name} = {inline.get(one.write, f'write_{name}(d[a:p])')}" for one, name in here]
-            lines += [" else:", "  p += 1", *(f"  {name} = {one.null!r}" for one, name in here)]
+        for index in range(max((column.place + 1 for column in variables), default=0)):
+            at_index = [(column, name) for column, name in variables.items() if column.place == index]
+            namespace |= {f"write_{name}": column.write for column, name in at_index}
+            lines += [f" if d[p] == {_TEXT_VALUE}:", "  a = p + 5", "  p = a + length(d, p + 1)[0]"]
+            lines += [f"  {name} = {inline.get(column.write, f'write_{name}(d[a:p])')}" for column, name in at_index]
+            lines += [" else:", "  p += 1", *(f"  {name} = {column.null!r}" for column, name in at_index)]
 
         def expression(columns: Sequence[JsonColumn]) -> str:
-            template = b"{%b}" % b",".join(one.name.replace(b"%", b"%%") + b":%b" for one in columns)
-            return f"{template!r} % ({''.join(f'{variables[one]},' for one in columns)})"
+            template = b"{%b}" % b",".join(column.name.replace(b"%", b"%%") + b":%b" for column in columns)
+            return f"{template!r} % ({''.join(f'{variables[column]},' for column in columns)})"
 
         lines.append(f" return {expression(self.columns)}, {expression(self.key)}")
-        exec("\n".join(lines), names)
-        read: Callable[[bytes], tuple[bytes, bytes]] = names["read"]
+        exec("\n".join(lines), namespace)
+        read: Callable[[bytes], tuple[bytes, bytes]] = namespace["read"]
         return read

@@ -18,7 +18,7 @@ import msgspec
 
 from streamfw.change import Change
 from streamfw.codec import JsonCodec
-from streamfw.codec.row_types import RowType, Wanted
+from streamfw.codec.row_types import AcceptedTypes, RowType
 from streamfw.codec.type_hints import without_none
 from streamfw.errors import BrokerRefused
 
@@ -27,18 +27,18 @@ from .row_json import RowJson
 from .values import ColumnType, Converter
 
 log = logging.getLogger("streamfw.postgres")
-_LENGTH: Final = struct.Struct("!i").unpack_from
-_TEXT = 116
-_NULL = 110
-_NEW = 78
-_MOST: Final = 100
+_unpack_int32: Final = struct.Struct("!i").unpack_from
+_TEXT_VALUE = 116  # t: a value in text form follows
+_NULL_VALUE = 110  # n
+_NEW_TUPLE = 78  # N, in the sixth byte: the change has only a new row
+_MAX_RELATIONS: Final = 100
 T = TypeVar("T")
 
 
-def as_json(row: ChangedRow, rows: bool = True) -> bytes:
-    """Return a change in JSON, for a dead letter. Without `rows`, ``after`` and ``before`` are null."""
+def change_as_json(row: ChangedRow, with_rows: bool = True) -> bytes:
+    """Return a change in JSON, for a dead letter. Without `with_rows`, ``after`` and ``before`` are null."""
     json = RowJson.plain(row.relation)
-    return json.change(row) if rows else json.template(row) % (b"null", b"null", json.parts(row)[2])
+    return json.change(row) if with_rows else json.template(row) % (b"null", b"null", json.change_parts(row)[2])
 
 
 def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
@@ -49,10 +49,11 @@ def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
         image is None
         and row.relation.key_is_first
         and len(data) > 12
-        and (data[5] == _NEW or row.operation == "delete")
-        and data[8] == _TEXT
+        and (data[5] == _NEW_TUPLE or row.operation == "delete")
+        and data[8] == _TEXT_VALUE
     ):
-        return data[13 : 13 + _LENGTH(data, 9)[0]].decode()  # the usual case, without a look at the other columns
+        # The usual case: the first value, without reading the other columns.
+        return data[13 : 13 + _unpack_int32(data, 9)[0]].decode()
     old, new = row.images() if image is None else (image, None)
     values = new or old
     if values is None:
@@ -72,11 +73,11 @@ class PerRelation(dict[Relation, T]):
         self._make = make
 
     def __missing__(self, relation: Relation) -> T:
-        if len(self) > _MOST:
+        if len(self) > _MAX_RELATIONS:
             self.clear()
-        made = self._make(relation)
-        self[relation] = made
-        return made
+        value = self._make(relation)
+        self[relation] = value
+        return value
 
 
 class RowDecoder:
@@ -84,24 +85,24 @@ class RowDecoder:
 
     def __init__(self, annotation: Any) -> None:
         self._annotation = annotation
-        self._row = RowType(annotation)
-        self.takes_change = self._row.in_change
-        self._readers = PerRelation(lambda relation: reader_of(relation, self._row))
+        self._row_type = RowType(annotation)
+        self.takes_change = self._row_type.in_change
+        self._insert_readers = PerRelation(lambda relation: generate_insert_reader(relation, self._row_type))
         self._columns = PerRelation(self._converters)
-        self._seen_columns: set[str] = set()
-        self._reported: set[str] = set()
+        self._seen_columns: set[str] = set()  # of all descriptions so far
+        self._reported_fields: set[str] = set()
 
     @cached_property
-    def _json(self) -> Converter:
+    def _json_decoder(self) -> Converter:
         return JsonCodec().decoder(self._annotation)
 
     def check(self, relation: Relation) -> None:
         """Raise `BrokerRefused` if the table lacks a column that the handler needs."""
         names = {column.name for column in relation.columns}
-        missing = [name for name, field in self._row.fields.items() if field.required and name not in names]
+        missing = [name for name, field in self._row_type.fields.items() if field.required and name not in names]
         if missing:
             raise BrokerRefused(
-                f"Postgres: table {relation.name!r} has no column {missing[0]!r}, which {self._row.type.__name__} "
+                f"Postgres: table {relation.name!r} has no column {missing[0]!r}, which {self._row_type.type.__name__} "
                 "needs: give the field a default, or restore the column"
             )
         self.warn_of_unfilled(relation)
@@ -109,41 +110,41 @@ class RowDecoder:
     def warn_of_unfilled(self, relation: Relation) -> None:
         """Warn of the fields that no column fills, unless the previous description lacked them too."""
         names = {column.name for column in relation.columns}
-        unfilled = self._row.unfilled(names, self._seen_columns)
-        if not self._reported.issuperset(unfilled):
+        unfilled = self._row_type.unfilled_fields(names, self._seen_columns)
+        if not self._reported_fields.issuperset(unfilled):
             log.warning(
                 "no published column of table %r fills these fields of %s, so they get at most their defaults: %s. "
                 "Rename or remove the fields, or publish their columns. The changes have the columns %s",
                 relation.name,
-                self._row.type.__name__,
+                self._row_type.type.__name__,
                 ", ".join(map(repr, unfilled)),
                 ", ".join(column.name for column in relation.columns),
             )
-        self._reported = set(unfilled)
+        self._reported_fields = set(unfilled)
         self._seen_columns |= names
 
     def __call__(self, body: Any) -> Any:
         if not isinstance(body, ChangedRow):
-            return self._json(body)
+            return self._json_decoder(body)
         relation = body.relation
         if not self.takes_change:
-            if body.operation in ("insert", "snapshot") and (read := self._readers[relation]) is not None:
+            if body.operation in ("insert", "snapshot") and (read := self._insert_readers[relation]) is not None:
                 try:
                     return read(body.data)
                 except (ValueError, msgspec.ValidationError, OverflowError, TypeError, IndexError, struct.error):
                     pass  # the slow path names the column
-            return self._built(relation, body.images()[1])
+            return self._build_row(relation, body.images()[1])
         old, new = body.images()
         key = {
-            column.name: None if value is None or value is UNCHANGED else kind.plain(value)
-            for column, kind, value in zip(relation.columns, relation.types, old or new or (), strict=False)
+            column.name: None if value is None or value is UNCHANGED else column_type.plain(value)
+            for column, column_type, value in zip(relation.columns, relation.types, old or new or (), strict=False)
             if column.key
         }
         return Change(
             operation=body.operation,
             table=relation.name,
-            after=self._built(relation, new),
-            before=self._built(relation, old) if old is not None and body.has_old_row else None,
+            after=self._build_row(relation, new),
+            before=self._build_row(relation, old) if old is not None and body.has_old_row else None,
             key=key,
             committed_at=datetime.fromtimestamp(body.transaction.committed_at, UTC),
             lsn=body.transaction.lsn,
@@ -151,86 +152,92 @@ class RowDecoder:
         )
 
     def _converters(self, relation: Relation) -> list[tuple[int, str, Converter]]:
+        """Return the index, name and converter of each column that the handler's type has."""
         return [
-            (place, column.name, relation.types[place].converter(wanted))
-            for place, column in enumerate(relation.columns)
-            if (wanted := self._row.wanted(column.name)) is not None
+            (index, column.name, relation.types[index].converter(wanted))
+            for index, column in enumerate(relation.columns)
+            if (wanted := self._row_type.accepted_types(column.name)) is not None
         ]
 
-    def _built(self, relation: Relation, image: list[Any] | None) -> Any:
+    def _build_row(self, relation: Relation, image: list[Any] | None) -> Any:
+        """Convert one of `ChangedRow.images` to the handler's type. Raises `ValueError`, which names the column."""
         if image is None:
             return None
         values = {}
-        for place, name, convert in self._columns[relation]:
-            raw = image[place]
+        for index, name, convert in self._columns[relation]:
+            raw = image[index]
             if raw is not UNCHANGED:
                 try:
                     values[name] = None if raw is None else convert(raw)
                 except (ValueError, OverflowError) as error:
                     raise ValueError(f"column {name!r}: {error}; a str field takes any value") from error
-            elif name in self._row.fields and self._row.fields[name].required:
+            elif name in self._row_type.fields and self._row_type.fields[name].required:
                 raise ValueError(
                     f"column {name!r} is large and unchanged, so the log lacks it: give the field a default, or use "
                     "Wal(reselect=True)"
                 )
-        return self._row.build(values)
+        return self._row_type.build(values)
 
 
-def _fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:
+def _struct_fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:
     return (
         msgspec.structs.fields(row_type) if isinstance(row_type, type) and issubclass(row_type, msgspec.Struct) else ()
     )
 
 
-def reader_of(relation: Relation, row: RowType) -> Callable[[bytes], Any] | None:
-    """Generate the function that reads an inserted row. None if the type is no `Struct`."""
-    fields = {one.encode_name: one for one in _fields(row.type)}
-    if not fields or row.by_pydantic:
+def generate_insert_reader(relation: Relation, row_type: RowType) -> Callable[[bytes], Any] | None:
+    """Generate the function that reads an inserted row. None if the type is no `Struct`.
+
+    In its source, ``d`` is the data, ``p`` the position of the next value, and ``a`` the start of the current one's
+    text. The first value is at byte 8.
+    """
+    fields = {info.encode_name: info for info in _struct_fields(row_type.type)}
+    if not fields or row_type.by_pydantic:
         return None
     lines = ["def read(d):", " p = 8"]
-    names: dict[str, Any] = {"length": _LENGTH, "row_type": row.type, "other": _other}
+    namespace: dict[str, Any] = {"length": _unpack_int32, "row_type": row_type.type, "other": _require_null}
     arguments = []
-    last = max((place for place, column in enumerate(relation.columns) if column.name in fields), default=-1)
-    for place, (column, kind) in enumerate(zip(relation.columns, relation.types, strict=True)):
-        if place > last:
+    last = max((index for index, column in enumerate(relation.columns) if column.name in fields), default=-1)
+    for index, (column, column_type) in enumerate(zip(relation.columns, relation.types, strict=True)):
+        if index > last:
             break
         field = fields.get(column.name)
         if field is None:
-            lines.append(f" p += 5 + length(d, p + 1)[0] if d[p] == {_TEXT} else 1")
+            lines.append(f" p += 5 + length(d, p + 1)[0] if d[p] == {_TEXT_VALUE} else 1")
             continue
-        arguments.append(f"{field.name}=v{place}")
-        convert, optional = _converter(kind, field.type, row.fields[column.name].wanted)
-        value = {int: "int(d[a:p])", str: "d[a:p].decode()"}.get(convert, f"c{place}(d[a:p])")
-        names[f"c{place}"] = convert
+        arguments.append(f"{field.name}=v{index}")
+        convert, optional = _field_converter(column_type, field.type, row_type.fields[column.name].accepted)
+        value = {int: "int(d[a:p])", str: "d[a:p].decode()"}.get(convert, f"c{index}(d[a:p])")
+        namespace[f"c{index}"] = convert
         lines += [
-            f" if d[p] == {_TEXT}:",
+            f" if d[p] == {_TEXT_VALUE}:",
             "  a = p + 5",
             "  p = a + length(d, p + 1)[0]",
-            f"  v{place} = {value}",
+            f"  v{index} = {value}",
             " else:",
-            f"  v{place} = other(d[p], {optional}, {column.name!r})",
+            f"  v{index} = other(d[p], {optional}, {column.name!r})",
             "  p += 1",
         ]
     lines.append(f" return row_type({', '.join(arguments)})")
-    exec("\n".join(lines), names)
-    read: Callable[[bytes], Any] = names["read"]
+    exec("\n".join(lines), namespace)
+    read: Callable[[bytes], Any] = namespace["read"]
     return read
 
 
-def _other(kind: int, optional: bool, column: str) -> None:
+def _require_null(type_code: int, optional: bool, column: str) -> None:
     """Return None for a null. Raises `ValueError` if the field cannot be None."""
-    if kind != _NULL or not optional:
+    if type_code != _NULL_VALUE or not optional:
         raise ValueError(f"column {column!r} is null, and the field does not allow None")
 
 
-def _converter(kind: ColumnType, annotation: Any, wanted: Wanted) -> tuple[Any, bool]:
+def _field_converter(column_type: ColumnType, annotation: Any, wanted: AcceptedTypes) -> tuple[Any, bool]:
     """Return the converter for a field, and whether the field may be None. `int` and `str` stand for the obvious
     ones."""
     bare = without_none(annotation)
     optional = bare is not annotation or annotation is Any
-    if bare is kind.python and bare in (int, str):
+    if bare is column_type.python and bare in (int, str):
         return bare, optional
-    convert = kind.converter(wanted)
-    if bare is Any or bare is kind.python:
+    convert = column_type.converter(wanted)
+    if bare is Any or bare is column_type.python:
         return convert, optional
     return (lambda raw: msgspec.convert(convert(raw), annotation, strict=False)), optional

@@ -14,13 +14,13 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .plans import LogServer, SlotPlan
 
-AS_STANDBY: Final = (
+COUNTS_AS_STANDBY: Final = (
     "synchronous_standby_names has '*', so the reader of the log counts as a synchronous standby. Commits may wait for "
     "its handlers, and reach no real standby: list the standbys by name"
 )
-FAILOVER_SLOTS: Final = 17
-_FILTERS: Final = 15
-_STANDBY_SLOTS: Final = 16
+FAILOVER_SLOTS_VERSION: Final = 17
+_ROW_FILTERS_VERSION: Final = 15
+_STANDBY_SLOTS_VERSION: Final = 16
 # pg_settings leaves out what this version lacks, and what the user may not see.
 _FACTS: Final = """
 select current_setting('server_version_num')::int / 10000, pg_is_in_recovery(),
@@ -31,14 +31,17 @@ select current_setting('server_version_num')::int / 10000, pg_is_in_recovery(),
       then (setting ~ 'dbname\\s*=|^postgres(ql)?://[^/]*/[^?]')::text else setting end)::text
     from pg_settings where name in ('wal_level', 'max_wal_senders', 'hot_standby_feedback', 'primary_slot_name',
       'primary_conninfo', 'sync_replication_slots', 'synchronized_standby_slots', 'synchronous_standby_names'))"""
-_CLUSTER: Final = "select (select system_identifier from pg_control_system())"
+_SYSTEM_IDENTIFIER: Final = "select (select system_identifier from pg_control_system())"
 # Always fails for its position, but the server checks the right to use slots first.
 _MAY_REPLICATE: Final = "select pg_replication_slot_advance($1, '0/0')"
 
 
 class ServerFacts(msgspec.Struct, frozen=True):
-    """One server. `started`: when, which tells it from others of its cluster. `settings`: by name. That of
-    ``primary_conninfo``, which may contain a password, is only ``true`` or ``false``: whether it names a database."""
+    """The version, state and settings of one server.
+
+    `started`: its start time, which distinguishes it from other servers of its cluster. `settings`: by name. That of
+    ``primary_conninfo``, which may contain a password, is only ``true`` or ``false``: whether it names a database.
+    """
 
     version: int
     in_recovery: bool
@@ -48,15 +51,17 @@ class ServerFacts(msgspec.Struct, frozen=True):
     settings: dict[str, str]
 
 
-async def facts_of(role: DedicatedConnection) -> ServerFacts:
+async def read_server_facts(connection: DedicatedConnection) -> ServerFacts:
     """Return the facts of a server. Raises `BrokerError`."""
-    ((version, in_recovery, may_replicate, free, started, settings),) = await fetch_facts(role, _FACTS)
+    ((version, in_recovery, may_replicate, free, started, settings),) = await fetch_facts(connection, _FACTS)
     return ServerFacts(version, in_recovery, may_replicate, free, started, msgspec.json.decode(settings))
 
 
 async def check_servers(server: LogServer, plan: SlotPlan, facts: ServerFacts) -> list[str]:
-    """Return warnings. `facts`: of the server whose log is read. Raises `BrokerRefused`, and other errors of
-    `BrokerError`."""
+    """Check that the servers can serve a slot, and return warnings.
+
+    `facts`: of the server whose log is read. Raises `BrokerRefused`, and other errors of `BrokerError`.
+    """
     warnings = []
     if server.is_standby:
         warnings += await _check_log_host(server, facts)
@@ -66,54 +71,61 @@ async def check_servers(server: LogServer, plan: SlotPlan, facts: ServerFacts) -
             "`alter system set hot_standby_feedback = on` there, and `select pg_reload_conf()`. It also needs "
             "primary_slot_name"
         )
-    if plan.shards > 1 and facts.version < _FILTERS:
-        raise BrokerRefused(f"Postgres: Wal(shards=) needs Postgres {_FILTERS}, and this is {facts.version}")
-    _check_level(facts, "the standby" if facts.in_recovery else "the server")
+    if plan.shards > 1 and facts.version < _ROW_FILTERS_VERSION:
+        raise BrokerRefused(
+            f"Postgres: Wal(shards=) needs Postgres {_ROW_FILTERS_VERSION}, and this is {facts.version}"
+        )
+    _check_wal_level(facts, "the standby" if facts.in_recovery else "the server")
     if facts.settings["max_wal_senders"] == "0":
         raise BrokerRefused(
             "Postgres: max_wal_senders is 0, so nobody can read the log: execute "
             "`alter system set max_wal_senders = 10`, and restart the server"
         )
     if not facts.may_replicate:
-        await _check_right(server.reader, plan.slot)
+        await _check_replication_right(server.reader, plan.slot)
     if "*" in facts.settings["synchronous_standby_names"] and not facts.in_recovery:
-        warnings.append(AS_STANDBY)
+        warnings.append(COUNTS_AS_STANDBY)
     return warnings
 
 
 def check_failover(server: LogServer, plan: SlotPlan, facts: ServerFacts, exists: bool) -> list[str]:
     """Refuse to create a failover slot where there can be none. Return the warning for a slot that `exists` there."""
     if plan.failover and server.is_standby:
-        why = "Postgres keeps a slot in a failover only if it is read on the primary"
+        reason = "Postgres keeps a slot in a failover only if it is read on the primary"
         if exists:
-            return [f"failover=True has no effect with log_host=, because {why}"]
-        raise BrokerRefused(f"Postgres: failover=True does not work with log_host=, because {why}: remove one of them")
-    if plan.failover and facts.version < FAILOVER_SLOTS:
+            return [f"failover=True has no effect with log_host=, because {reason}"]
+        raise BrokerRefused(
+            f"Postgres: failover=True does not work with log_host=, because {reason}: remove one of them"
+        )
+    if plan.failover and facts.version < FAILOVER_SLOTS_VERSION:
         if exists:
-            return [f"failover=True has no effect before Postgres {FAILOVER_SLOTS}"]
-        raise BrokerRefused(f"Postgres: failover=True needs Postgres {FAILOVER_SLOTS}, and this is {facts.version}")
+            return [f"failover=True has no effect before Postgres {FAILOVER_SLOTS_VERSION}"]
+        raise BrokerRefused(
+            f"Postgres: failover=True needs Postgres {FAILOVER_SLOTS_VERSION}, and this is {facts.version}"
+        )
     return []
 
 
-def _check_level(facts: ServerFacts, which: str) -> None:
+def _check_wal_level(facts: ServerFacts, server_name: str) -> None:
     if (level := facts.settings["wal_level"]) != "logical":
         raise BrokerRefused(
             f"Postgres: wal_level is {level!r}, and the changes of tables need 'logical': execute "
-            f"`alter system set wal_level = logical`, and restart {which}"
+            f"`alter system set wal_level = logical`, and restart {server_name}"
         )
 
 
 async def _check_log_host(server: LogServer, facts: ServerFacts) -> list[str]:
-    if facts.version < _STANDBY_SLOTS:
-        raise BrokerRefused(f"Postgres: log_host= needs Postgres {_STANDBY_SLOTS}, and this is {facts.version}")
-    primary = await facts_of(server.primary)
-    clusters = {await _cluster_of(server.primary), await _cluster_of(server.reader)} - {None}
+    """Refuse a ``log_host=`` that is neither the URL's server nor a standby of it. Return warnings."""
+    if facts.version < _STANDBY_SLOTS_VERSION:
+        raise BrokerRefused(f"Postgres: log_host= needs Postgres {_STANDBY_SLOTS_VERSION}, and this is {facts.version}")
+    primary = await read_server_facts(server.primary)
+    clusters = {await _read_system_identifier(server.primary), await _read_system_identifier(server.reader)} - {None}
     if len(clusters) > 1:
         raise BrokerRefused(
             "Postgres: log_host= names a server of another cluster, whose log lacks the changes of this database: name "
             "a standby of the URL's server"
         )
-    _check_level(primary, "the primary")
+    _check_wal_level(primary, "the primary")
     if not facts.in_recovery:
         if facts.started != primary.started:
             raise BrokerRefused(
@@ -130,19 +142,22 @@ async def _check_log_host(server: LogServer, facts: ServerFacts) -> list[str]:
     return []
 
 
-async def _cluster_of(role: DedicatedConnection) -> int | None:
+async def _read_system_identifier(connection: DedicatedConnection) -> int | None:
     """Return the system identifier. None if a provider keeps it from its users."""
-    identifier: int | None = (await fetch_facts(role, _CLUSTER))[0][0]
+    identifier: int | None = (await fetch_facts(connection, _SYSTEM_IDENTIFIER))[0][0]
     return identifier
 
 
-async def _check_right(role: DedicatedConnection, slot: str) -> None:
-    """Ask the server, because managed ones grant the right by a role such as ``rds_replication``."""
+async def _check_replication_right(connection: DedicatedConnection, slot: str) -> None:
+    """Refuse a user who may not use slots.
+
+    The server itself is tested, because managed ones grant the right by a role such as ``rds_replication``.
+    """
     try:
-        await role.fetch(_MAY_REPLICATE, slot)
+        await connection.fetch(_MAY_REPLICATE, slot)
     except BrokerRefused as error:
         if isinstance(error.__cause__, asyncpg.InsufficientPrivilegeError):
-            user = await role.value("select quote_ident(current_user)")
+            user = await connection.value("select quote_ident(current_user)")
             raise BrokerRefused(
                 f"Postgres: the user may not read the log: execute `alter role {user} replication`, or grant your "
                 f"provider's role for it, such as rds_replication. The server says: {error.__cause__.args[0]}"

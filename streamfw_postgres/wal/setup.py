@@ -1,4 +1,8 @@
-"""What a slot needs on the server: checks, and the SQL that is missing."""
+"""Finds out what a replication slot and its publication lack on the server (`read_needs`), and creates it
+(`create_missing`).
+
+`plan_slots` says which slots an app's sources need, and `read_slots` returns the status of existing ones.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +21,19 @@ from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource
-from .continuity import Continuity
-from .fan_out import foremost_sibling
-from .invalidation import REASON_SQL, refuse_lost, why_lost
+from .continuity import SlotContinuity
+from .fan_out import furthest_sibling_slot
+from .invalidation import REASON_SQL, describe_invalidation, refuse_lost_slot
 from .plans import LogServer, SlotPlan
-from .publications import Review, note_slot, publish, review
-from .server_checks import check_failover, check_servers, facts_of
+from .publications import PublicationReview, create_or_extend_publication, record_first_slot, review_publication
+from .server_checks import check_failover, check_servers, read_server_facts
 
 log = logging.getLogger("streamfw.postgres")
-_SLOT: Final = """
+_SLOT_STATE: Final = """
 select plugin, database = current_database(), confirmed_flush_lsn is not null,
   pg_is_in_recovery() and to_jsonb(s) ->> 'synced' = 'true'
 from pg_replication_slots s where slot_name = $1"""
-_SLOTS: Final = f"""
+_SLOT_STATUSES: Final = f"""
 select slot_name::text, coalesce(plugin::text, slot_type), coalesce(database::text, ''), active,
   coalesce(wal_status, ''),
   greatest(0, pg_wal_lsn_diff(case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end,
@@ -41,29 +45,31 @@ from pg_replication_slots s where $1::text is null or slot_name = $1 order by sl
 DROP_SLOT_SQL: Final = "select pg_drop_replication_slot($1)"
 _COPY_SLOT: Final = "pg_copy_logical_replication_slot"
 _CREATED_MEANWHILE: Final = (asyncpg.DuplicateObjectError, asyncpg.UniqueViolationError)
-_WRITERS: Final = """
+_OPEN_TRANSACTIONS: Final = """
 select array(select pid from pg_stat_activity where backend_xid is not null order by age(backend_xid) desc limit 5),
   array(select gid from pg_prepared_xacts order by prepared limit 5)"""
-_HELD_BACK: Final = """
+_REPLAY_DELAY: Final = """
 select pg_is_wal_replay_paused(), setting::float8 / 1000 from pg_settings where name = 'recovery_min_apply_delay'"""
-_SLOW: Final = 5.0  # seconds of creating a slot until a warning
-_CREATING: Final = 600  # seconds for one try
-_REPLAYED: Final = 60.0  # seconds that a standby may be behind, or wait for a transaction
+_WARN_AFTER: Final = 5.0  # seconds of creating a slot until a warning
+_CREATE_TIMEOUT: Final = 600  # seconds for one try
+_REPLAY_TIMEOUT: Final = 60.0  # seconds that a standby may be behind, or wait for a transaction
 
 
-class Needs(msgspec.Struct, frozen=True):
-    """The things that a plan lacks on the server. `slot`: the statement that creates it. `ready`: the slot exists, and
-    its creation has ended."""
+class SlotNeeds(msgspec.Struct, frozen=True):
+    """The things that a plan lacks on the server.
+
+    `slot_sql`: the statement that creates it. `is_ready`: the slot exists, and its creation has ended.
+    """
 
     plan: SlotPlan
-    publication: Review
-    slot: str | None
-    ready: bool = False
+    publication: PublicationReview
+    slot_sql: str | None
+    is_ready: bool = False
 
     @property
     def statements(self) -> list[str]:
         """The SQL that creates them."""
-        return [*self.publication.missing, *([self.slot] if self.slot else [])]
+        return [*self.publication.missing_sql, *([self.slot_sql] if self.slot_sql else [])]
 
 
 class SlotStatus(msgspec.Struct, frozen=True):
@@ -87,143 +93,159 @@ class SlotStatus(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-def plans_of(subscriptions: Iterable[tuple[LogSource, str]]) -> list[SlotPlan]:
-    """Return the slots of these sources with their groups."""
-    found: dict[tuple[str, str, int, int], list[LogSource]] = {}
+def plan_slots(subscriptions: Iterable[tuple[LogSource, str]]) -> list[SlotPlan]:
+    """Return a plan for each slot that these sources, with their groups, read."""
+    sources_by_slot: dict[tuple[str, str, int, int], list[LogSource]] = {}
     for wal, group in subscriptions:
         for shard in range(wal.shard_count):
-            place = wal.slot_of(group, shard), wal.publication_of(group, shard)
-            found.setdefault((*place, shard, wal.shard_count), []).append(wal)
-    return [SlotPlan(slot, name, tuple(sources), *which) for (slot, name, *which), sources in found.items()]
+            names = wal.slot_of(group, shard), wal.publication_of(group, shard)
+            sources_by_slot.setdefault((*names, shard, wal.shard_count), []).append(wal)
+    return [
+        SlotPlan(slot, publication, tuple(sources), *sharding)
+        for (slot, publication, *sharding), sources in sources_by_slot.items()
+    ]
 
 
-async def read_slots(role: DedicatedConnection, name: str | None = None) -> Sequence[SlotStatus]:
+async def read_slots(connection: DedicatedConnection, name: str | None = None) -> Sequence[SlotStatus]:
     """Return the status of all slots of the server, or of one. Raises `BrokerError`."""
-    rows = await fetch_facts(role, _SLOTS, name)
-    return [msgspec.structs.replace(SlotStatus(*facts), reason=why_lost(reason)) for *facts, reason in rows]
+    rows = await fetch_facts(connection, _SLOT_STATUSES, name)
+    return [
+        msgspec.structs.replace(SlotStatus(*facts), reason=describe_invalidation(reason)) for *facts, reason in rows
+    ]
 
 
-async def needs_of(server: LogServer, plans: Iterable[SlotPlan]) -> list[Needs]:
-    """Return what is missing, and change nothing. Raises `BrokerRefused` for what `create` cannot mend, and other
-    errors of `BrokerError`."""
-    found: list[Needs] = []
+async def read_needs(server: LogServer, plans: Iterable[SlotPlan]) -> list[SlotNeeds]:
+    """Return what is missing, and change nothing.
+
+    Raises `BrokerRefused` for what `create_missing` cannot mend, and other errors of `BrokerError`.
+    """
+    all_needs: list[SlotNeeds] = []
     for plan in plans:
-        found.append(await _needs_of(server, plan, sum(one.slot is not None for one in found)))
-    return found
+        all_needs.append(await _read_slot_needs(server, plan, sum(needs.slot_sql is not None for needs in all_needs)))
+    return all_needs
 
 
-async def _needs_of(server: LogServer, plan: SlotPlan, reserved: int) -> Needs:
-    facts = await facts_of(server.reader)
+async def _read_slot_needs(server: LogServer, plan: SlotPlan, reserved_slots: int) -> SlotNeeds:
+    """Return what one plan lacks. `reserved_slots`: how many free slots the earlier plans will take."""
+    facts = await read_server_facts(server.reader)
     warnings = await check_servers(server, plan, facts)
-    found = await server.reader.fetch(_SLOT, plan.slot)
-    is_synced = any(synced for *_, synced in found)
-    warnings += check_failover(server, plan, facts, exists=bool(found) and not is_synced)
+    slot_rows = await server.reader.fetch(_SLOT_STATE, plan.slot)
+    is_synced = any(synced for *_, synced in slot_rows)
+    warnings += check_failover(server, plan, facts, exists=bool(slot_rows) and not is_synced)
     if is_synced:
         raise BrokerRefused(
             f"Postgres: replication slot {plan.slot!r} on the standby is its copy of a failover slot, which cannot be "
             "read there: remove log_host=, or read the slot to its end and drop it on the primary"
         )
-    publication = await server.primary.run(partial(review, plan))
+    publication = await server.primary.run(partial(review_publication, plan))
     publication.warnings.extend(warnings)
-    if not found:
-        if facts.free_slots <= reserved:
+    if not slot_rows:
+        if facts.free_slots <= reserved_slots:
             raise BrokerRefused(
                 "Postgres: all replication slots are in use: raise max_replication_slots, or drop one that nobody "
                 "reads; see `streamfw postgres slots`"
             )
-        kept = ", failover => true" if plan.failover else ""
-        where = "/* on the standby */ " if server.is_standby else ""
-        creating = f"{where}select pg_create_logical_replication_slot('{plan.slot}', 'pgoutput'{kept})"
-        if publication.exists and (sibling := await foremost_sibling(server.reader, plan.slot, plan.publication)):
-            creating = f"{where}select {_COPY_SLOT}('{sibling}', '{plan.slot}')"
-        return Needs(plan, publication, creating)
-    ((plugin, here, ready, _),) = found
-    if plugin != "pgoutput" or not here:
+        failover_option = ", failover => true" if plan.failover else ""
+        server_hint = "/* on the standby */ " if server.is_standby else ""
+        slot_sql = f"{server_hint}select pg_create_logical_replication_slot('{plan.slot}', 'pgoutput'{failover_option})"
+        if publication.exists and (sibling := await furthest_sibling_slot(server.reader, plan.slot, plan.publication)):
+            slot_sql = f"{server_hint}select {_COPY_SLOT}('{sibling}', '{plan.slot}')"
+        return SlotNeeds(plan, publication, slot_sql)
+    ((plugin, is_in_this_database, is_ready, _),) = slot_rows
+    if plugin != "pgoutput" or not is_in_this_database:
         raise BrokerRefused(
             f"Postgres: replication slot {plan.slot!r} belongs to another database or program of this server: choose "
             "another name with slot="
         )
-    await refuse_lost(server.reader, plan.slot, has_tables=bool(plan.tables))
-    return Needs(plan, publication, None, ready)
+    await refuse_lost_slot(server.reader, plan.slot, has_tables=bool(plan.tables))
+    return SlotNeeds(plan, publication, None, is_ready)
 
 
-async def create(server: LogServer, needs: Needs) -> Continuity:
-    """Create what is missing, and warn of changes that were missed. Another process may do the same at this moment.
-    Return the slot's record. Raises `BrokerError`."""
+async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
+    """Create what is missing, and warn of changes that were missed.
+
+    Another process may do the same at this moment. Return the slot's `SlotContinuity`. Raises `BrokerError`.
+    """
     plan = needs.plan
     before = needs.publication
-    ready = needs.ready
-    record = Continuity(server, plan)
-    told = False
-    if before.missing:
-        if ready and before.exists:
-            await record.check_upgrade(before.added.values())
-        before = await server.primary.run(partial(publish, plan))
-        for source in before.added.values() if ready else ():
+    is_ready = needs.is_ready
+    continuity = SlotContinuity(server, plan)
+    is_gap_explained = False
+    if before.missing_sql:
+        if is_ready and before.exists:
+            await continuity.check_upgrade(before.tables_to_add.values())
+        before = await server.primary.run(partial(create_or_extend_publication, plan))
+        for source in before.tables_to_add.values() if is_ready else ():
             log.warning(
                 "table %r was not in publication %s, because it is new there or was replaced. Its changes until now "
                 "are missed; Wal(.., snapshot=True) delivers its rows",
                 source.table,
                 plan.publication,
             )
-    if needs.slot is not None:
+    if needs.slot_sql is not None:
         try:
-            await (_create_on_standby(server, needs.slot) if server.is_standby else _create_slot(server, needs.slot))
+            await (
+                _create_on_standby(server, needs.slot_sql)
+                if server.is_standby
+                else _create_slot(server, needs.slot_sql)
+            )
         except BrokerError as error:
             if not isinstance(error.__cause__, _CREATED_MEANWHILE):
                 raise
-            return record
+            return continuity
         # A copy of a sibling's slot has missed nothing.
-        ready = True
-        told = _COPY_SLOT in needs.slot
-        if before.ours and not before.fresh and plan.publication == plan.slot:
-            told = True
-            record.gaps.note(
+        is_ready = True
+        is_gap_explained = _COPY_SLOT in needs.slot_sql
+        if before.is_ours and not before.is_fresh and plan.publication == plan.slot:
+            is_gap_explained = True
+            continuity.gaps.record(
                 "it was created again: its subscribers have missed all changes since it was dropped, or since the "
                 "server was restored or replaced"
             )
-    if ready and before.fresh:
-        await server.primary.run(partial(note_slot, plan))
-    if ready:
-        await record.check(created=needs.slot is not None, quiet=told)
-    return record
+    if is_ready and before.is_fresh:
+        await server.primary.run(partial(record_first_slot, plan))
+    if is_ready:
+        await continuity.check(created=needs.slot_sql is not None, quiet=is_gap_explained)
+    return continuity
 
 
 async def _create_slot(server: LogServer, statement: str) -> None:
     """Create a slot, which waits for all transactions that have written. Short tries would never succeed on a server
     whose long transactions overlap."""
-    limits = f"set local lock_timeout = 0; set local statement_timeout = '{_CREATING}s'"
+    limits = f"set local lock_timeout = 0; set local statement_timeout = '{_CREATE_TIMEOUT}s'"
     text = "a new replication slot waits for open transactions in any database of the server (pids %s, oldest first)"
-    ((pids, prepared),) = await fetch_facts(server.primary, _WRITERS)
-    more = f", and for the prepared transactions {prepared}, which need `commit prepared`" if prepared else ""
-    warning = asyncio.get_running_loop().call_later(_SLOW, log.warning, text + "%s", pids, more)
+    ((pids, prepared),) = await fetch_facts(server.primary, _OPEN_TRANSACTIONS)
+    about_prepared = f", and for the prepared transactions {prepared}, which need `commit prepared`" if prepared else ""
+    warning = asyncio.get_running_loop().call_later(_WARN_AFTER, log.warning, text + "%s", pids, about_prepared)
     try:
-        await server.primary.count(f"{limits}; {statement}", timeout=_CREATING + _SLOW)
+        await server.primary.count(f"{limits}; {statement}", timeout=_CREATE_TIMEOUT + _WARN_AFTER)
     finally:
         warning.cancel()
 
 
-async def _create_on_standby(server: LogServer, sql: str) -> None:
+async def _create_on_standby(server: LogServer, statement: str) -> None:
     """Create a slot behind what the primary has written until now, such as the publication. The standby waits until the
     primary lists its transactions, which it does every 15 seconds if anything changes, or on request."""
     if not await server.reader.value("select pg_is_in_recovery()"):  # it was promoted, and is the URL's server too
-        await _create_slot(server, sql)
+        await _create_slot(server, statement)
         return
-    ((is_paused, delay),) = await fetch_facts(server.reader, _HELD_BACK)
-    if delay >= _REPLAYED:
+    ((is_paused, delay),) = await fetch_facts(server.reader, _REPLAY_DELAY)
+    if delay >= _REPLAY_TIMEOUT:
         raise BrokerRefused(
             f"Postgres: the standby of log_host= waits {delay:g} s with each commit (recovery_min_apply_delay), and a "
-            f"new slot waits at most {_REPLAYED:g} s for it: name another standby, or lower that setting for now"
+            f"new slot waits at most {_REPLAY_TIMEOUT:g} s for it: name another standby, or lower that setting for now"
         )
     if is_paused:
         raise BrokerUnavailable("Postgres: the standby of log_host= is paused: execute `select pg_wal_replay_resume()`")
     position = await server.primary.value("select pg_current_wal_lsn()::text")
-    deadline = asyncio.get_running_loop().time() + _REPLAYED
+    deadline = asyncio.get_running_loop().time() + _REPLAY_TIMEOUT
     while not await server.reader.value("select pg_last_wal_replay_lsn() >= $1::text::pg_lsn", position):
         if asyncio.get_running_loop().time() > deadline:
-            raise BrokerUnavailable(f"Postgres: the standby is more than {_REPLAYED:g} s behind its primary")
+            raise BrokerUnavailable(f"Postgres: the standby is more than {_REPLAY_TIMEOUT:g} s behind its primary")
         await asyncio.sleep(0.1)
-    creating = asyncio.create_task(server.reader.fetch(sql, timeout=_REPLAYED), name="streamfw creating a slot")
+    creating = asyncio.create_task(
+        server.reader.fetch(statement, timeout=_REPLAY_TIMEOUT), name="streamfw creating a slot"
+    )
     try:
         while not (await asyncio.wait({creating}, timeout=0.5))[0]:
             try:

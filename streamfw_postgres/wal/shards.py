@@ -6,11 +6,11 @@ Theory of operation
     a delete in one and an insert in the other.
 
     Each process holds a shared advisory lock, which the server releases when the process dies. So all of them can count
-    each other. A process reads as many shards as there are for each, and gives up one when there are more processes.
-    This only balances the work.
+    each other. A process reads its *share*, which is the shards divided by the processes, and gives up a shard when
+    more processes join. This only balances the work.
 
     The process that reads a slot also has an exclusive lock for it. If only its connection for the log is lost, it
-    still handles the changes that are here, and reads on. Nobody else begins meanwhile, or later changes could be
+    still handles the changes that are here, and reads on. No other process starts meanwhile, or later changes could be
     handled before them.
 
     A cancelled statement may still lock or unlock a shard. A lock that the process does not know of would keep the
@@ -31,18 +31,19 @@ from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-_SPACE: Final = 0x57A1  # our first number of two in the advisory locks
-_LOOK: Final = 0.5  # seconds between two looks at the other processes
-_OWN: Final = "select pg_try_advisory_lock($1, $2)"
-_DISOWN: Final = "select pg_advisory_unlock($1, $2)"
-_JOIN: Final = "select pg_advisory_lock_shared($1, $2)"
+# The first key of the processes' shared advisory lock. The shards' locks have the next number.
+_LOCK_CLASS: Final = 0x57A1
+_COUNT_INTERVAL: Final = 0.5  # seconds between two counts of the processes
+_TRY_LOCK: Final = "select pg_try_advisory_lock($1, $2)"
+_UNLOCK: Final = "select pg_advisory_unlock($1, $2)"
+_LOCK_SHARED: Final = "select pg_advisory_lock_shared($1, $2)"
 _MEMBERS: Final = """
 select distinct pid from pg_locks where locktype = 'advisory' and granted and objsubid = 2
 and database = (select oid from pg_database where datname = current_database())
 and classid = $1::bigint::oid and objid = ($2::bigint & 4294967295)::oid order by pid"""
 # $1 schema, $2 table. The columns of the primary key with the function that hashes them. Only these functions are
 # allowed in a publication's filter.
-_KEY: Final = """
+_KEY_COLUMNS: Final = """
 select a.attname::text, format_type(a.atttypid, null), (
   select p.proname::text from pg_opclass o join pg_am m on m.oid = o.opcmethod and m.amname = 'hash'
   join pg_amproc f on f.amprocfamily = o.opcfamily and f.amproclefttype = o.opcintype and f.amprocnum = 2
@@ -53,131 +54,143 @@ join pg_index i on i.indrelid = c.oid and case when c.relreplident = 'i' then i.
 join pg_attribute a on a.attrelid = c.oid and a.attnum = any(i.indkey[:i.indnkeyatts - 1])
 join pg_type t on t.oid = a.atttypid join pg_type b on b.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
 where n.nspname = $1 order by array_position(i.indkey::int[], a.attnum::int)"""
-_POSITIVE: Final = 2**63 - 1
+_POSITIVE_MASK: Final = 2**63 - 1
 
 
-async def filter_of(sql: asyncpg.Connection, place: tuple[str, str], shard: int, count: int) -> str:
+async def shard_filter(session: asyncpg.Connection, table: tuple[str, str], shard: int, count: int) -> str:
     """Return the filter for the rows of a shard. Raises `BrokerRefused` for a table without a usable key."""
-    name = ".".join(place)
-    key = await sql.fetch(_KEY, *place)
+    name = ".".join(table)
+    key = await session.fetch(_KEY_COLUMNS, *table)
     if not key:
         raise BrokerRefused(f"Postgres: table {name!r} has no primary key, which Wal(shards=) needs")
     hashes = []
-    for number, (column, kind, function) in enumerate(key):
+    for number, (column, type_name, function) in enumerate(key):
         if function is None:
             raise BrokerRefused(
-                f"Postgres: the primary key of {name!r} has the type {kind}, which Wal(shards=) cannot divide: leave "
+                f"Postgres: the primary key of {name!r} has the type {type_name}, which Wal(shards=) cannot divide: "
+                "leave "
                 "out shards="
             )
         hashes.append(f"{function}({quoted(column)}, {number})")
-    return f"(({' # '.join(hashes)}) & {_POSITIVE}) % {count} = {shard}"
+    return f"(({' # '.join(hashes)}) & {_POSITIVE_MASK}) % {count} = {shard}"
 
 
-def modulus_of(expression: str) -> int | None:
+def shard_count_in(expression: str) -> int | None:
     """Return the number of shards in a filter, as the server shows it. None if it is not ours."""
     # ((hashint4extended(id, '0'::bigint) & '9223372036854775807'::bigint) % '4'::bigint) = '1'::bigint
-    _, found, rest = expression.partition(str(_POSITIVE))
-    digits = "".join(one for one in rest.partition("%")[2].partition("=")[0].partition("::")[0] if one.isdigit())
-    return int(digits) if found and digits else None
+    _, mask, after_mask = expression.partition(str(_POSITIVE_MASK))
+    digits = "".join(
+        char for char in after_mask.partition("%")[2].partition("=")[0].partition("::")[0] if char.isdigit()
+    )
+    return int(digits) if mask and digits else None
 
 
-def remainder_of(expression: str) -> int:
+def shard_index_in(expression: str) -> int:
     """Return the shard that a filter of ours selects."""
     return int("".join(filter(str.isdigit, expression.rpartition("=")[2])) or 0)
 
 
-class Share:
-    """The shards of one source that this process may read. `role`: its session has the lock, so the server has to end
-    it when the process is suspended. `name`: the same in all processes. `count`: of shards."""
+class ShardShare:
+    """The shards of one source that this process may read.
 
-    def __init__(self, role: DedicatedConnection, name: str, count: int) -> None:
-        self.role = role
-        self._count = count
+    - `connection`: its session has the locks, so the server has to end it when the process is suspended.
+    - `name`: the same in all processes.
+    - `shard_count`: the number of all shards.
+    """
+
+    def __init__(self, connection: DedicatedConnection, name: str, shard_count: int) -> None:
+        self.connection = connection
+        self._shard_count = shard_count
         self.name = name
-        self._lock = _number(name)
-        self._owned: dict[int, int] = {}  # the shards with an exclusive lock, and the session that has it
-        self._unsure: set[int] = set()  # the shards that the session may have locked, besides those
-        self._locking: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time for each shard
-        self._held: set[int] = set()
-        self._pid = 0  # of the session with the lock
-        self._most = count
-        self._looked = -_LOOK
-        self._looking = asyncio.Lock()
+        self._lock_key = _lock_key_of(name)
+        # The shards with an exclusive lock, and the pid of the session that has it.
+        self._locked_by: dict[int, int] = {}
+        self._in_doubt: set[int] = set()  # the shards that the session may have locked, besides those
+        # One call at a time for each shard.
+        self._call_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._taken: set[int] = set()  # the shards that count against this process's share
+        self._joined_pid = 0  # of the session with the shared lock
+        self._max_shards = shard_count  # the size of this process's share
+        self._counted_at = -_COUNT_INTERVAL  # in monotonic time
+        self._count_lock = asyncio.Lock()  # one count at a time
         self.connected: set[int] = set()
         """The shards whose logs this process receives now."""
-        self.moving = asyncio.Lock()
+        self.handover_lock = asyncio.Lock()
         """Held while a shard is given up, because that stops all handlers of the source for a moment."""
 
     async def own(self, shard: int) -> bool:
         """Lock a shard, and keep the lock alive. Return whether it is ours. Raises `BrokerError`."""
-        async with self._locking[shard]:
-            if shard in self._owned:
-                await self.role.fetch("select 1")  # the server ends a silent session
-                if self._owned[shard] == self.role.pid:
+        async with self._call_locks[shard]:
+            if shard in self._locked_by:
+                await self.connection.fetch("select 1")  # the server ends a silent session
+                if self._locked_by[shard] == self.connection.pid:
                     return True
             await self._unlock(shard)  # a session that locks twice would have to unlock twice
-            self._unsure.add(shard)
-            if await self.role.value(_OWN, _SPACE + 1, _number(f"{self.name} {shard}")):
-                self._owned[shard] = self.role.pid
-            self._unsure.discard(shard)
-            return shard in self._owned
+            self._in_doubt.add(shard)
+            if await self.connection.value(_TRY_LOCK, _LOCK_CLASS + 1, _lock_key_of(f"{self.name} {shard}")):
+                self._locked_by[shard] = self.connection.pid
+            self._in_doubt.discard(shard)
+            return shard in self._locked_by
 
     async def disown(self, shard: int) -> None:
         """Unlock a shard, because nothing of it is here any more. Raises `BrokerError`."""
-        async with self._locking[shard]:
+        async with self._call_locks[shard]:
             await self._unlock(shard)
 
     async def _unlock(self, shard: int) -> None:
-        if self._owned.pop(shard, None) == self.role.pid:
-            self._unsure.add(shard)
-        if shard in self._unsure:
-            await self.role.fetch(_DISOWN, _SPACE + 1, _number(f"{self.name} {shard}"))
-            self._unsure.discard(shard)
+        if self._locked_by.pop(shard, None) == self.connection.pid:
+            self._in_doubt.add(shard)
+        if shard in self._in_doubt:
+            await self.connection.fetch(_UNLOCK, _LOCK_CLASS + 1, _lock_key_of(f"{self.name} {shard}"))
+            self._in_doubt.discard(shard)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """True if this process may read one more shard."""
-        return len(self._held) < self._most
+        return len(self._taken) < self._max_shards
 
     def take(self, shard: int, beyond_share: bool) -> bool:
-        """Return whether this process may read a shard that is free. `beyond_share`: also without room."""
-        if shard not in self._held and not (self.has_room or beyond_share):
+        """Return whether this process may read a shard that is free. `beyond_share`: also if its share is full."""
+        if shard not in self._taken and not (self.has_capacity or beyond_share):
             return False
-        self._held.add(shard)
+        self._taken.add(shard)
         return True
 
     def leave(self, shard: int) -> None:
-        """Note that this process does not read a shard."""
-        self._held.discard(shard)
+        """Record that this process does not read a shard."""
+        self._taken.discard(shard)
 
-    async def exceeded(self, shard: int) -> None:
-        """Wait until this process has to give up a shard. The first look comes only after `_LOOK` seconds."""
-        if self._count == 1:
+    async def wait_until_exceeded(self, shard: int) -> None:
+        """Wait until this process has to give up a shard.
+
+        The first count comes only after `_COUNT_INTERVAL` seconds.
+        """
+        if self._shard_count == 1:
             await asyncio.Event().wait()
         while True:
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_COUNT_INTERVAL)
             try:
-                await self.look()
+                await self.count_processes()
             except BrokerError:
-                pass  # then nobody else can be seen
-            if len(self._held) > self._most and shard == max(self._held):
+                pass  # the other processes cannot be counted now
+            if len(self._taken) > self._max_shards and shard == max(self._taken):
                 return
 
-    async def look(self) -> None:
+    async def count_processes(self) -> None:
         """Count the processes, and make sure that this one is counted. Raises `BrokerError`."""
-        async with self._looking:
-            if self._count == 1 or time.monotonic() - self._looked < _LOOK:
+        async with self._count_lock:
+            if self._shard_count == 1 or time.monotonic() - self._counted_at < _COUNT_INTERVAL:
                 return
-            members = [row[0] for row in await self.role.fetch(_MEMBERS, _SPACE, self._lock)]
-            if self._pid != self.role.pid:
-                await self.role.fetch(_JOIN, _SPACE, self._lock)
-                self._pid = self.role.pid
-                members = sorted({*members, self._pid})
-            self._looked = time.monotonic()
-            rank = members.index(self.role.pid)
-            self._most = self._count // len(members) + (rank < self._count % len(members))
+            members = [row[0] for row in await self.connection.fetch(_MEMBERS, _LOCK_CLASS, self._lock_key)]
+            if self._joined_pid != self.connection.pid:
+                await self.connection.fetch(_LOCK_SHARED, _LOCK_CLASS, self._lock_key)
+                self._joined_pid = self.connection.pid
+                members = sorted({*members, self._joined_pid})
+            self._counted_at = time.monotonic()
+            rank = members.index(self.connection.pid)
+            self._max_shards = self._shard_count // len(members) + (rank < self._shard_count % len(members))
 
 
-def _number(name: str) -> int:
-    """Return the second number of an advisory lock."""
+def _lock_key_of(name: str) -> int:
+    """Return the second key of the advisory lock for a name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:4], "big", signed=True)

@@ -3,7 +3,7 @@
 The server sends nothing that the standby of ``log_host=`` has not replayed. For a failover slot, it also sends nothing
 that a standby in ``synchronized_standby_slots`` lacks. The stream then looks idle.
 
-The primary's log grows without any change too, so positions alone would raise false alarms. Each look therefore takes
+The primary's log grows without any change too, so positions alone would raise false alarms. Each check therefore takes
 a `_Sample` of what was written. Changes wait if a sample differs from the last one that the standby has reached.
 
 Positions and transactions compare only within one timeline. A standby that has replayed more than a restored or
@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .gaps import Gaps
+from .gaps import SlotGaps
 from .lineage import AWAITED_SLOTS_SQL, TIMELINE_SQL
 from .plans import LogServer, SlotPlan
 
@@ -31,12 +31,12 @@ select (pg_current_wal_lsn() - '0/0')::bigint, pg_postmaster_start_time()::text,
       pg_stat_get_tuples_updated(t), pg_stat_get_tuples_deleted(t)), ',' order by t)
     from unnest($1::oid[]) t where current_setting('track_counts')::bool)
 from pg_current_snapshot() now"""
-_STANDBY: Final = """
+_STANDBY_STATE: Final = """
 select pg_is_in_recovery(), coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::bigint, pg_postmaster_start_time()::text,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint"""
-_REPLAYED: Final = "select case when pg_is_in_recovery() then (pg_last_wal_replay_lsn() - '0/0')::bigint end"
+_REPLAY_POSITION: Final = "select case when pg_is_in_recovery() then (pg_last_wal_replay_lsn() - '0/0')::bigint end"
 # The primary's timeline began at the end of its last recovery, or earlier.
-_ENDS: Final = f"""
+_PRIMARY_ENDS: Final = f"""
 select {TIMELINE_SQL}, (pg_current_wal_insert_lsn() - '0/0')::bigint,
   (coalesce(pg_last_wal_replay_lsn(), pg_current_wal_insert_lsn()) - '0/0')::bigint"""
 _DIVERGED: Final = (
@@ -44,12 +44,12 @@ _DIVERGED: Final = (
     "delivered may no longer be in the database, and no new ones arrive until that standby is rebuilt"
 )
 # $1 position. The slots that lack it, also those that do not exist.
-_AWAITED: Final = f"""
+_LAGGING_SLOTS: Final = f"""
 select string_agg(name, ', ')
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots on slot_name = name
 where (restart_lsn - '0/0' >= $1::bigint) is not true"""
 # $1 our slots. The awaited slots that no standby reads, if one of ours is a failover slot. Older servers have none.
-_ABSENT: Final = f"""
+_ABSENT_SLOTS: Final = f"""
 select string_agg(name, ', ')
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots on slot_name = name
 where active is not true and exists (select from pg_replication_slots s
@@ -57,14 +57,23 @@ where active is not true and exists (select from pg_replication_slots s
 _WAIT_FOR: Final = "wait for {} in synchronized_standby_slots. Start that standby, or remove it there"
 
 
-async def absent_standbys(primary: DedicatedConnection, slots: Sequence[str]) -> str:
-    """Return why these slots get no change while an awaited standby is away, or an empty text. Raises `BrokerError`."""
-    absent = await primary.value(_ABSENT, list(slots))
+async def describe_absent_standbys(primary: DedicatedConnection, slots: Sequence[str]) -> str:
+    """Return why these slots get no change while an awaited standby is not connected, or an empty text.
+
+    Raises `BrokerError`.
+    """
+    absent = await primary.value(_ABSENT_SLOTS, list(slots))
     return f"the primary's commits {_WAIT_FOR.format(absent)}" if absent else ""
 
 
 class _Sample(NamedTuple):
-    """The primary at one moment. `snapshot`, `next`: its transactions. `rows`: the counters of our tables."""
+    """The primary at one moment.
+
+    - `position`: the end of its log.
+    - `started`: when the server started.
+    - `snapshot`, `next`: its current snapshot, and that one's ``xmax``.
+    - `rows`: the counters of our tables.
+    """
 
     taken_at: float
     position: int
@@ -75,70 +84,72 @@ class _Sample(NamedTuple):
 
 
 class StandbyLag:
-    """Compares the primary of one slot with the standbys that its reader depends on. `read_timeline` asks the server
-    whose log is read."""
+    """Compares the primary of one slot with the standbys that its reader depends on.
+
+    `read_timeline` queries the server whose log is read.
+    """
 
     def __init__(
-        self, server: LogServer, plan: SlotPlan, gaps: Gaps, read_timeline: Callable[[], Awaitable[int]]
+        self, server: LogServer, plan: SlotPlan, gaps: SlotGaps, read_timeline: Callable[[], Awaitable[int]]
     ) -> None:
         self._server = server
         self._gaps = gaps
         self._read_timeline = read_timeline
         self.timeline = 0
         """The last known timeline of that server."""
-        self._only_tables = len(plan.tables) == len(plan.sources)
-        self._reached: _Sample | None = None
-        self._previous: _Sample | None = None
-        self._waiting: _Sample | None = None  # the first one with changes that the standby lacks
-        self._obstacle = ""
+        self._has_only_tables = len(plan.tables) == len(plan.sources)
+        self._reached_sample: _Sample | None = None  # the last one that the standby has
+        self._previous_sample: _Sample | None = None  # that of the last check
+        self._waiting_sample: _Sample | None = None  # the first one with changes that the standby lacks
+        self._obstacle = ""  # what keeps the commits back, as the end of a sentence
         self._slot = plan.slot
-        self._absence = ""
-        self.committed = 0
+        self._absence = ""  # see `describe_absent_standbys`
+        self.committed_position = 0
         """The primary's position while changes wait, and otherwise 0."""
 
-    async def look(self, tables: Sequence[int], is_copying: bool) -> None:
+    async def check(self, tables: Sequence[int], is_copying: bool) -> None:
         """Take a sample. `tables`: the subscribed ones, with their partitions. `is_copying`: a copy waits for its mark
         in the log. Raises `BrokerError`."""
         if not self._server.is_standby:
-            self._absence = await absent_standbys(self._server.primary, [self._slot])
+            self._absence = await describe_absent_standbys(self._server.primary, [self._slot])
         taken_at = time.monotonic()
         (facts,) = await fetch_facts(self._server.primary, _SAMPLE, tables)
-        if facts[0] is None:  # the server does not tell its position
-            self._waiting = None
-            self.committed = 0
+        if facts[0] is None:  # the server does not reveal its position
+            self._waiting_sample = None
+            self.committed_position = 0
             return
-        now = _Sample(taken_at, *facts)
-        other_log = await self._other_log() if self._server.is_standby else None
+        current = _Sample(taken_at, *facts)
+        other_log = await self._check_same_log() if self._server.is_standby else None
         if other_log is not None:
-            self._reached = None  # it says nothing about this log
-        for sample in (now, self._previous, self._waiting):
+            self._reached_sample = None  # it says nothing about this log
+        for sample in (current, self._previous_sample, self._waiting_sample):
             if sample is None:
                 continue
             if (obstacle := other_log or await self._obstacle_for(sample)) is None:
-                self._reached = sample
-                self._waiting = None
+                self._reached_sample = sample
+                self._waiting_sample = None
                 break
             self._obstacle = obstacle
-        self._previous = now
-        if self._waiting is None and self._has_changes(now, is_copying):
-            self._waiting = now
-        self.committed = 0 if self._waiting is None else now.position
+        self._previous_sample = current
+        if self._waiting_sample is None and self._has_changes(current, is_copying):
+            self._waiting_sample = current
+        self.committed_position = 0 if self._waiting_sample is None else current.position
 
-    async def _other_log(self) -> str | None:
+    async def _check_same_log(self) -> str | None:
         """Return an obstacle if the standby is not in the primary's log. Report a gap if it can never get there."""
         server = self._server
-        ((replayed,),) = await fetch_facts(server.reader, _REPLAYED)  # first, because the primary moves on
+        ((replayed,),) = await fetch_facts(server.reader, _REPLAY_POSITION)  # first, because the primary moves on
         if replayed is None:
             return None
-        ((timeline, end, recovered),) = await fetch_facts(server.primary, _ENDS)
+        ((timeline, end, recovery_end),) = await fetch_facts(server.primary, _PRIMARY_ENDS)
         if timeline is None:
             return None
         if timeline != self.timeline or replayed > end:
             self.timeline = await self._read_timeline()
         if timeline == self.timeline and replayed <= end:
             return None
-        shared = end if timeline == self.timeline else recovered
-        if self.timeline <= timeline and replayed > shared:
+        shared_until = end if timeline == self.timeline else recovery_end
+        if self.timeline <= timeline and replayed > shared_until:
             await self._gaps.report(_DIVERGED.format(server.log_host))
             return f"cannot reach the standby {server.log_host}, which has another log. Rebuild it"
         return (
@@ -146,45 +157,48 @@ class StandbyLag:
             "follow the primary, or rebuild it"
         )
 
-    def _has_changes(self, now: _Sample, is_copying: bool) -> bool:
-        before = self._reached
+    def _has_changes(self, current: _Sample, is_copying: bool) -> bool:
+        """Return whether the primary may have written changes for this slot since the sample that the standby has
+        reached.
+        """
+        before = self._reached_sample
         if before is None:
             return True
-        if now.snapshot == before.snapshot:
+        if current.snapshot == before.snapshot:
             return False
-        return is_copying or not self._only_tables or now.rows is None or now.rows != before.rows
+        return is_copying or not self._has_only_tables or current.rows is None or current.rows != before.rows
 
     async def _obstacle_for(self, sample: _Sample) -> str | None:
         """Return what keeps the commits of a sample from the reader, or None."""
         server = self._server
         if not server.is_standby:
-            if slots := await server.primary.value(_AWAITED, sample.position):
+            if slots := await server.primary.value(_LAGGING_SLOTS, sample.position):
                 return _WAIT_FOR.format(slots)
             return None
-        ((follows, replayed, started, oldest),) = await fetch_facts(server.reader, _STANDBY)
-        if not follows:
+        ((is_in_recovery, replayed, started, oldest_xid),) = await fetch_facts(server.reader, _STANDBY_STATE)
+        if not is_in_recovery:
             if started == sample.started:  # it is the primary itself
                 return None
             return f"do not reach {server.log_host}, which is no standby any more. Correct log_host=, or the URL"
-        if replayed >= sample.position or oldest >= sample.next:  # or all of its transactions have ended there
+        if replayed >= sample.position or oldest_xid >= sample.next:  # or all of its transactions have ended there
             return None
         return f"are not replayed by the standby {server.log_host}. See whether it has lost its primary, or is paused"
 
-    def cause(self) -> str:
+    def describe_obstacle(self) -> str:
         """Return why no change arrives, or an empty text.
 
         Under traffic, even a healthy standby lacks the latest sample. So one that is connected counts only if it has
-        not reached a sample by the next look.
+        not reached a sample by the next check.
         """
         if self._absence:
             return self._absence
-        if self._waiting is None or self._waiting is self._previous:
+        if self._waiting_sample is None or self._waiting_sample is self._previous_sample:
             return ""
         return f"the primary's commits {self._obstacle}"
 
-    def stall(self, max_stall: float) -> str | None:
+    def describe_stall(self, max_stall: float) -> str | None:
         """Return why changes have waited for longer than `max_stall` seconds, or None."""
-        waiting = self._waiting
+        waiting = self._waiting_sample
         if waiting is None or (seconds := time.monotonic() - waiting.taken_at) <= max_stall:
             return None
         return f"for {seconds:.0f} s, the primary's commits {self._obstacle}"

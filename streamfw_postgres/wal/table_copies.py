@@ -1,30 +1,37 @@
-"""The table that says how far tables were copied, for subscribers that also want existing rows."""
+"""The statements for the table ``table_copy``, which says how far `Copier` has copied each table for a slot.
+
+- ``after``: the primary key of the last handled row.
+- ``origin``: identifies the table and its entry in the publication.
+- ``shape``: the table's columns during the copy.
+- ``slot_seen_at``: a position at which the slot existed. A slot that begins later is a new one, so its copies are
+  outdated.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 from streamfw_postgres.optional_facts import fetch_facts
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.migrations import Part
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.migrations import MigrationSeries
 
 from .plans import LogServer, SlotPlan
 
 __all__ = [
     "CONFIRM_SQL",
-    "COPIES",
-    "FINISHED_SQL",
-    "OUTDATED_SQL",
+    "COPY_MIGRATIONS",
     "REPEAT_SQL",
+    "RESTART_OUTDATED_SQL",
     "RESTART_SQL",
     "START_SQL",
+    "STORE_PROGRESS_SQL",
     "USABLE_SQL",
-    "carry_through_recovery",
-    "carry_through_upgrade",
+    "keep_copies_after_recovery",
+    "keep_copies_after_upgrade",
 ]
 
 
-COPIES: Final = Part.read("table_copies")
+COPY_MIGRATIONS: Final = MigrationSeries.read("table_copies")
 
 # $1 slot, $2 table. Returns the state of the copy.
 START_SQL: Final = """
@@ -40,16 +47,16 @@ update {schema}.table_copy set origin = coalesce(origin, $3), slot_seen_at = pg_
 where slot = $1 and table_name = $2 and (slot_seen_at <= pg_current_wal_insert_lsn()
   and slot_seen_at > (select restart_lsn from pg_replication_slots where slot_name = $1)) is not true"""
 # $3 the last handled key, $4 whether it was the last row, $5 shape, $6 when the copy began.
-FINISHED_SQL: Final = """
+STORE_PROGRESS_SQL: Final = """
 update {schema}.table_copy set after = $3, finished = $4, shape = $5
 where slot = $1 and table_name = $2 and started_at = $6"""
-_AGAIN = "update {schema}.table_copy c set after = null, finished = false, started_at = clock_timestamp()"
+_RESET_COPY = "update {schema}.table_copy c set after = null, finished = false, started_at = clock_timestamp()"
 # $1 slot or null for all, $2 table. Copies it again.
-REPEAT_SQL: Final = f"{_AGAIN} where table_name = $2 and ($1::text is null or slot = $1) returning slot"
+REPEAT_SQL: Final = f"{_RESET_COPY} where table_name = $2 and ($1::text is null or slot = $1) returning slot"
 # $3 origin.
-RESTART_SQL: Final = f"{_AGAIN}, origin = $3 where slot = $1 and table_name = $2"
+RESTART_SQL: Final = f"{_RESET_COPY}, origin = $3 where slot = $1 and table_name = $2"
 # $1 slot, $2 its beginning. Also works with version 1, because a reader without copies needs no migration.
-OUTDATED_SQL: Final = f"""{_AGAIN}
+RESTART_OUTDATED_SQL: Final = f"""{_RESET_COPY}
 where slot = $1 and ((to_jsonb(c) ->> 'slot_seen_at')::pg_lsn between $2::pg_lsn + 1 and pg_current_wal_insert_lsn())
   is not true returning slot"""
 # $1 schema. True if the table exists and the user may change it.
@@ -57,24 +64,24 @@ USABLE_SQL: Final = """
 select has_table_privilege(c.oid, 'update') from pg_class c join pg_namespace n on n.oid = c.relnamespace
 where n.nspname = $1 and c.relname = 'table_copy'"""
 # $1 slot, $2 publication.
-_UPGRADED: Final = """
+_AFTER_UPGRADE: Final = """
 update {schema}.table_copy set slot_seen_at = pg_current_wal_insert_lsn(),
   origin = split_part(origin, ' ', 1) || coalesce(' ' || (select r.oid from pg_publication_rel r
     join pg_publication p on p.oid = r.prpubid where pubname = $2 and prrelid::text = split_part(origin, ' ', 1)), '')
 where slot = $1"""
-_RECOVERED: Final = """
+_AFTER_RECOVERY: Final = """
 update {schema}.table_copy set slot_seen_at = pg_current_wal_insert_lsn()
 from set_config('synchronous_commit', 'local', true) where slot = $1"""
 
 
-async def carry_through_recovery(server: LogServer, plan: SlotPlan) -> None:
+async def keep_copies_after_recovery(server: LogServer, plan: SlotPlan) -> None:
     """Keep the copies of a slot valid, although it looks new after a crash or failover. Raises `BrokerError`."""
     if any(table.snapshot for table in plan.tables) and await server.primary.value(USABLE_SQL, server.schema):
-        await fetch_facts(server.primary, placed(_RECOVERED, server.schema), plan.slot)
+        await fetch_facts(server.primary, with_schema(_AFTER_RECOVERY, server.schema), plan.slot)
 
 
-async def carry_through_upgrade(server: LogServer, plan: SlotPlan) -> None:
+async def keep_copies_after_upgrade(server: LogServer, plan: SlotPlan) -> None:
     """Keep the copies of a slot valid, although ``pg_upgrade`` has made it and its publication again. Raises
     `BrokerError`."""
     if await server.primary.value(USABLE_SQL, server.schema):
-        await fetch_facts(server.primary, placed(_UPGRADED, server.schema), plan.slot, plan.publication)
+        await fetch_facts(server.primary, with_schema(_AFTER_UPGRADE, server.schema), plan.slot, plan.publication)

@@ -1,4 +1,4 @@
-"""Reads rows from a table, with the texts that the log has for their values.
+"""Reads rows from a table, with the texts that the log has for their values. `Copier` and `Reselector` use it.
 
 Keys are compared with the operators of their index, named with their schema. A bare ``>`` would miss those of an
 extension such as ``citext``, and disagree with ``order by``.
@@ -16,18 +16,18 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 
 from .change import Wal
-from .identities import GENERATED
+from .identities import GENERATED_COLUMNS_VERSION
 from .pgoutput import Column, Relation
 
-_XIDS: Final = 2**32
-_NAME: Final = """
+_XID_MODULUS: Final = 2**32
+_FROM_CLAUSE: Final = """
 select case relkind when 'r' then 'only ' else '' end || oid::regclass::text from pg_class where oid = $1"""
-_ACCESS: Final = """
+_ACCESS_RIGHTS: Final = """
 select quote_ident(current_user), oid::regclass::text, row_security_active(oid),
   has_any_column_privilege(oid, 'select'), exists (select from pg_index where indrelid = c.oid and indisprimary)
 from pg_class c where oid = $1"""
 # $1 table, $2 publication. Columns that older servers lack are read by way of JSON.
-_TABLE: Final = """
+_TABLE_FACTS: Final = """
 select n.nspname::text, c.relname::text, c.relreplident::text, t.facts ->> 'rowfilter',
   array(select jsonb_array_elements_text(nullif(t.facts -> 'attnames', 'null')))
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
@@ -39,7 +39,7 @@ select attname::text as name, atttypid, atttypmod, attnum, attgenerated <> '' as
   atthasdef or atthasmissing or attnotnull as filled
 from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped order by attnum"""
 # $1 table. The columns of its primary key and of its identity index. Domains are resolved to their base type.
-_KEYS: Final = """
+_KEY_COLUMNS: Final = """
 select i.indisprimary, i.indimmediate and case c.relreplident when 'i' then i.indisreplident else i.indisprimary end,
   a.attname::text, (
     with recursive base (oid, depth) as (
@@ -67,12 +67,12 @@ class KeyColumn(msgspec.Struct, frozen=True):
     equal: str
     greater: str
 
-    def compared(self, operator: str, text: str) -> str:
+    def comparison_sql(self, operator: str, text: str) -> str:
         """Return a comparison of this column in the table ``t`` with an expression that has a value's text."""
         return f"t.{quoted(self.name)}::{self.type} {operator} {text}::text::{self.type}"
 
 
-class Table(msgspec.Struct):
+class PublishedTable(msgspec.Struct):
     """A table as a publication shows it now.
 
     - `sql`: for a ``from`` clause. `condition`: the row filter.
@@ -88,96 +88,112 @@ class Table(msgspec.Struct):
     shape: dict[str, str]
     blank: set[str]
 
-    def ranges(self, continues: bool) -> list[str]:
-        """Return conditions on the table ``t`` for the published rows, with `continues` for those after the key in the
-        arguments. There is one range of the index per column, because a row comparison has one operator for all."""
+    def range_conditions(self, has_start_key: bool) -> list[str]:
+        """Return conditions on the table ``t`` for the published rows.
+
+        With `has_start_key`, they select only the rows after the key in the arguments. There is one range of the index
+        per column, because a row comparison has one operator for all.
+        """
         key = self.primary_key
-        wanted = f"({self.condition or 'true'})"
-        if not continues:
-            return [wanted]
-        equal = [one.compared(one.equal, f"${place}") for place, one in enumerate(key, 1)]
+        row_filter = f"({self.condition or 'true'})"
+        if not has_start_key:
+            return [row_filter]
+        equal = [column.comparison_sql(column.equal, f"${number}") for number, column in enumerate(key, 1)]
         return [
-            " and ".join([wanted, *equal[:at], one.compared(one.greater, f"${at + 1}")]) for at, one in enumerate(key)
+            " and ".join([row_filter, *equal[:index], column.comparison_sql(column.greater, f"${index + 1}")])
+            for index, column in enumerate(key)
         ]
 
-    def chunk_sql(self, continues: bool, size: int, most_bytes: int) -> str:
+    def chunk_sql(self, has_start_key: bool, size: int, max_bytes: int) -> str:
         """Return the statement for the next rows: the primary key, all columns, the bytes so far, and the statement's
-        snapshot. The row that reaches `most_bytes` is the last. With `continues`, the arguments are the key before."""
+        snapshot. The row that reaches `max_bytes` is the last. With `has_start_key`, the arguments are the key before.
+        """
         key = self.primary_key
-        names = [one.name for one in key] + [one.name for one in self.relation.columns]
-        key_columns = ", ".join(f"t.{quoted(one.name)}" for one in key)
+        names = [column.name for column in key] + [column.name for column in self.relation.columns]
+        key_columns = ", ".join(f"t.{quoted(column.name)}" for column in key)
         order = f"order by {key_columns} limit {size}"
         select = f"select {', '.join(map(quoted, dict.fromkeys(names)))} from {self.sql} t"
-        parts = [f"({select} where {condition} {order})" for condition in self.ranges(continues)]
+        parts = [f"({select} where {condition} {order})" for condition in self.range_conditions(has_start_key)]
         rows = " union all ".join(parts)
-        keys, texts = (", ".join(f"{mark}{at}" for at in range(len(one))) for mark, one in (("k", key), ("c", names)))
+        # The aliases k0, k1, .. for the key, and c0, c1, .. for the texts.
+        keys, texts = (
+            ", ".join(f"{prefix}{i}" for i in range(len(columns))) for prefix, columns in (("k", key), ("c", names))
+        )
         return f"""
 select {texts}, total, (select pg_current_snapshot()::text) from (
   select *, sum(size) over (order by {keys} rows unbounded preceding) as total
-  from (select {key_columns}, {texts_of(names)} from ({rows}) t {order}) t ({keys}, {texts}),
+  from (select {key_columns}, {select_as_texts(names)} from ({rows}) t {order}) t ({keys}, {texts}),
   lateral (select pg_column_size(array[{texts}])) s (size)) t
-where total - size < {most_bytes} order by {keys}"""
+where total - size < {max_bytes} order by {keys}"""
 
 
-def texts_of(names: Iterable[str]) -> str:
+def select_as_texts(names: Iterable[str]) -> str:
     """Return a select list with the output of these columns of the table ``t``."""
-    # `is not null` would look into a composite value.
-    return ", ".join(f"case when num_nulls(t.{one}) = 0 then format('%s', t.{one}) end" for one in map(quoted, names))
+    # `is not null` would inspect the fields of a composite value.
+    return ", ".join(
+        f"case when num_nulls(t.{column}) = 0 then format('%s', t.{column}) end" for column in map(quoted, names)
+    )
 
 
-async def check_readable(sql: asyncpg.Connection, oid: int, source: Wal | None) -> None:
+async def check_readable(session: asyncpg.Connection, oid: int, source: Wal | None) -> None:
     """Raise `BrokerRefused` unless this user can read all rows of a table, and `source` can copy them."""
-    ((user, name, restricted, granted, has_key),) = await sql.fetch(_ACCESS, oid)
+    ((user, name, has_row_security, may_select, has_key),) = await session.fetch(_ACCESS_RIGHTS, oid)
     if source is not None and source.snapshot and not has_key:
         raise BrokerRefused(f"Postgres: table {source.table!r} has no primary key, which Wal(snapshot=True) needs")
-    if not granted:
+    if not may_select:
         raise BrokerRefused(f"Postgres: the user may not read {name}: execute `grant select on {name} to {user}`")
-    if restricted:
+    if has_row_security:
         raise BrokerRefused(
             f"Postgres: row-level security hides rows of {name} from the user, so they would be missed: execute "
             f"`alter role {user} bypassrls`"
         )
 
 
-async def lock(sql: asyncpg.Connection, oid: int, source: Wal | None = None) -> bool:
+async def lock_table(session: asyncpg.Connection, oid: int, source: Wal | None = None) -> bool:
     """Keep DDL and truncations away from a table until the transaction ends. Return False if the table is gone. Raises
     what `check_readable` raises."""
-    while (name := await sql.fetchval(_NAME, oid)) is not None:
-        await check_readable(sql, oid, source)
+    while (name := await session.fetchval(_FROM_CLAUSE, oid)) is not None:
+        await check_readable(session, oid, source)
         try:
-            async with sql.transaction():
-                await sql.execute(f"select from {name} limit 0")  # `lock table` needs the right for all columns
+            async with session.transaction():
+                await session.execute(f"select from {name} limit 0")  # `lock table` needs the right for all columns
         except asyncpg.UndefinedTableError:
             continue  # it was renamed while we waited
-        if name == await sql.fetchval(_NAME, oid):
+        if name == await session.fetchval(_FROM_CLAUSE, oid):
             return True
     return False
 
 
-async def describe(sql: asyncpg.Connection, oid: int, publication: str) -> Table:
+async def describe_table(session: asyncpg.Connection, oid: int, publication: str) -> PublishedTable:
     """Return the current description of a table."""
-    ((schema, name, identified_by, condition, published),) = await sql.fetch(_TABLE, oid, publication)
-    keys = await sql.fetch(_KEYS, oid)
+    ((schema, name, replica_identity, condition, published_columns),) = await session.fetch(
+        _TABLE_FACTS, oid, publication
+    )
+    keys = await session.fetch(_KEY_COLUMNS, oid)
     primary_key = [KeyColumn(*row[2:]) for row in keys if row[0]]
-    identity = primary_key if identified_by in "fn" else [KeyColumn(*row[2:]) for row in keys if row[1]]
-    with_generated = sql.get_server_version().major >= GENERATED
+    identity = primary_key if replica_identity in "fn" else [KeyColumn(*row[2:]) for row in keys if row[1]]
+    with_generated = session.get_server_version().major >= GENERATED_COLUMNS_VERSION
     rows = [
         row
-        for row in await sql.fetch(_COLUMNS, oid)
-        if (not published or row["name"] in published) and (with_generated or not row["generated"])
+        for row in await session.fetch(_COLUMNS, oid)
+        if (not published_columns or row["name"] in published_columns) and (with_generated or not row["generated"])
     ]
-    key = {one.name for one in identity}
+    key = {column.name for column in identity}
     columns = tuple(Column(row["name"], row["atttypid"], row["name"] in key, row["atttypmod"]) for row in rows)
     shape = {str(row["attnum"]): f"{row['name']} {row['atttypid']} {row['atttypmod']}" for row in rows}
-    shape["key"] = ", ".join(f"{one.name} {one.collation}" for one in primary_key)
+    shape["key"] = ", ".join(f"{column.name} {column.collation}" for column in primary_key)
     blank = {str(row["attnum"]) for row in rows if not row["filled"]}
-    relation = Relation(oid, schema, name, identified_by, columns)
-    return Table(relation, await sql.fetchval(_NAME, oid), condition, primary_key, identity, shape, blank)
+    relation = Relation(oid, schema, name, replica_identity, columns)
+    return PublishedTable(
+        relation, await session.fetchval(_FROM_CLAUSE, oid), condition, primary_key, identity, shape, blank
+    )
 
 
 def unseen_by(snapshot: str) -> Callable[[int], bool]:
-    """Return whether a snapshot does not see a transaction. `snapshot` is ``xmin:xmax:xip,..``, and the log has only
-    the last 32 bits of their numbers."""
-    _, end, running = snapshot.split(":")
-    known = {int(xid) % _XIDS for xid in running.split(",") if xid}
-    return lambda xid: xid in known or 0 <= (xid - int(end)) % _XIDS < _XIDS // 2
+    """Return a function that says whether a transaction is invisible to a snapshot.
+
+    `snapshot` is ``xmin:xmax:xip,..``. The log has only the last 32 bits of the transactions' numbers.
+    """
+    _, xmax, running = snapshot.split(":")
+    in_progress = {int(xid) % _XID_MODULUS for xid in running.split(",") if xid}
+    return lambda xid: xid in in_progress or 0 <= (xid - int(xmax)) % _XID_MODULUS < _XID_MODULUS // 2

@@ -1,8 +1,9 @@
 """Values of columns: from the server's text to Python.
 
-`exact` makes the Python type that people expect, and fails for values that Python lacks, such as infinite dates.
-`plain` makes a value that JSON has, for fields of other types, and `json` the JSON itself. Those two take every value.
-The reader's session sets the formats of dates, intervals and binary data (`SESSION`).
+A `ColumnType` has three converters. `exact` makes the Python type that people expect, and fails for values that Python
+lacks, such as infinite dates. `plain` makes a value that JSON has, for fields of other types, and `json` the JSON
+itself. Those two take every value. The reader's session sets the formats of dates, intervals and binary data
+(`VALUE_FORMATS`).
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value, takes_text
+from streamfw.codec.row_types import AcceptedTypes, decimal_of, json_value, number_value, takes_text
 
-SESSION: Final = {
+VALUE_FORMATS: Final = {
     "datestyle": "ISO",
     "intervalstyle": "iso_8601",
     "bytea_output": "hex",
@@ -30,13 +31,15 @@ SESSION: Final = {
 }
 """Settings under which the server writes values as they are read here."""
 
-_INTERVAL: Final = re.compile(
+_match_interval: Final = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?[\d.]+)S)?)?"
 ).fullmatch
 _QUOTED: Final = r'"((?:[^"\\]++|\\.)*+)"'
 # Without the look behind, each escaped quote would begin another search to the end.
-_PAIR: Final = re.compile(rf"(?<!\\){_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
-_TOKENS: Final = {mark: re.compile(rf"{_QUOTED}|[{{}}]|[^{{}}{mark}]+", re.DOTALL).finditer for mark in ",;"}
+_HSTORE_PAIR: Final = re.compile(rf"(?<!\\){_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
+_ARRAY_TOKENS: Final = {
+    delimiter: re.compile(rf"{_QUOTED}|[{{}}]|[^{{}}{delimiter}]+", re.DOTALL).finditer for delimiter in ",;"
+}
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _encode: Final = msgspec.json.encode
 Converter: TypeAlias = Callable[[bytes], Any]
@@ -61,14 +64,14 @@ class ColumnType(msgspec.Struct, frozen=True):
         plain = self.plain
         return self.writer or (lambda raw: _encode(plain(raw)))
 
-    def converter(self, wanted: Wanted) -> Converter:
+    def converter(self, wanted: AcceptedTypes) -> Converter:
         """Return the converter for a field with these classes."""
         if self.element is not None:
-            return partial(_array, self.element.converter(wanted - {list}), self.delimiter)
+            return partial(_parse_array, self.element.converter(wanted - {list}), self.delimiter)
         if self is _JSON:
             return lambda raw: json_value(raw, wanted)
         if self is TEXT and wanted & {dict, list} and not takes_text(wanted):
-            return _structure
+            return _parse_structure
         if str in wanted or not wanted:
             return self.plain
         if self.python in wanted:
@@ -88,7 +91,7 @@ def float_json(raw: bytes) -> bytes:
     return _encode(float(raw)) if raw[-1:] <= b"9" else b'"%b"' % raw
 
 
-def _compact(raw: bytes) -> bytes:
+def _compact_json(raw: bytes) -> bytes:
     """Return JSON on one line, with every digit of its numbers."""
     try:
         return msgspec.json.format(raw, indent=-1)
@@ -96,17 +99,17 @@ def _compact(raw: bytes) -> bytes:
         return raw
 
 
-def hstore(raw: bytes) -> dict[str, str | None]:
+def parse_hstore(raw: bytes) -> dict[str, str | None]:
     """Read an hstore: ``"a"=>"1", "b"=>NULL``."""
-    return {_unescaped(pair[1]): pair[2] and _unescaped(pair[2]) for pair in _PAIR.finditer(raw.decode())}
+    return {_unescape(pair[1]): pair[2] and _unescape(pair[2]) for pair in _HSTORE_PAIR.finditer(raw.decode())}
 
 
-def _structure(raw: bytes) -> Any:
+def _parse_structure(raw: bytes) -> Any:
     """Read an hstore, a vector, or a text that contains JSON."""
-    return hstore(raw) if not raw or _PAIR.match(raw.decode()) else json_value(raw)
+    return parse_hstore(raw) if not raw or _HSTORE_PAIR.match(raw.decode()) else json_value(raw)
 
 
-def amount(raw: bytes) -> Decimal:
+def parse_money(raw: bytes) -> Decimal:
     """Read money, whose text depends on ``lc_monetary``: ``-$1,234.56`` or ``(1.234,56 kr)``. The currency has two
     decimal places, or none."""
     sign = "-" if b"-" in raw or b"(" in raw else ""
@@ -131,13 +134,13 @@ def base64_of(raw: bytes) -> str:
     return b64encode(_binary(raw)).decode()
 
 
-def _moment(raw: bytes) -> dt.datetime:
+def _timestamp(raw: bytes) -> dt.datetime:
     return dt.datetime.fromisoformat(str(raw, "ascii"))
 
 
-def _moment_text(raw: bytes) -> str:
+def _timestamp_text(raw: bytes) -> str:
     try:
-        return _moment(raw).isoformat()
+        return _timestamp(raw).isoformat()
     except ValueError:  # infinity, or a year that Python does not have
         return str(raw, "ascii")
 
@@ -150,14 +153,14 @@ def _time(raw: bytes) -> dt.time:
     return dt.time.fromisoformat(str(raw, "ascii"))
 
 
-def _number(raw: bytes) -> Decimal:
+def _decimal(raw: bytes) -> Decimal:
     return decimal_of(str(raw, "ascii"))
 
 
 def _float_or_text(raw: bytes) -> float | str:
     """JSON has neither infinity nor NaN."""
     value = float(raw)
-    return value if value - value == 0 else str(raw, "ascii")
+    return value if value - value == 0 else str(raw, "ascii")  # true for finite values only
 
 
 def _interval(raw: bytes) -> dt.timedelta:
@@ -165,14 +168,14 @@ def _interval(raw: bytes) -> dt.timedelta:
     return dt.timedelta(microseconds=microseconds_of(raw, 365, 30))
 
 
-def microseconds_of(raw: bytes, year: float, month: float) -> int:
-    """Read an interval such as ``P1Y-2DT3H-4.5S``. Each part may be negative. `year`, `month`: their days."""
-    found = _INTERVAL(str(raw, "ascii"))
-    if found is None:
+def microseconds_of(raw: bytes, days_per_year: float, days_per_month: float) -> int:
+    """Return the microseconds of an interval such as ``P1Y-2DT3H-4.5S``. Each part may be negative."""
+    match = _match_interval(str(raw, "ascii"))
+    if match is None:
         raise ValueError(f"{raw!r} is not an interval with an end")
-    years, months, days, hours, minutes, seconds = (float(part or 0) for part in found.groups())
-    whole = (years * year + months * month + days) * 86_400 + hours * 3600 + minutes * 60
-    return int(whole) * 10**6 + round(seconds * 10**6)
+    years, months, days, hours, minutes, seconds = (float(part or 0) for part in match.groups())
+    whole_seconds = (years * days_per_year + months * days_per_month + days) * 86_400 + hours * 3600 + minutes * 60
+    return int(whole_seconds) * 10**6 + round(seconds * 10**6)
 
 
 def _interval_text(raw: bytes) -> Any:
@@ -190,8 +193,8 @@ TEXT: Final = ColumnType(str, _text, _text, text_json)
 """Also for types that we do not know: enums, ranges, addresses, and types of extensions."""
 _INT: Final = ColumnType(int, int, int, bytes)
 _FLOAT: Final = ColumnType(float, float, _float_or_text, float_json)
-_JSON: Final = ColumnType(Any, json_value, json_value, _compact)
-_MOMENT: Final = ColumnType(dt.datetime, _moment, _moment_text)
+_JSON: Final = ColumnType(Any, json_value, json_value, _compact_json)
+_TIMESTAMP: Final = ColumnType(dt.datetime, _timestamp, _timestamp_text)
 
 # By the oid in `pg_type`, which never changes for built-in types. Then the oid of its array.
 _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
@@ -210,16 +213,16 @@ _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
     (603, 1020, ColumnType(str, _text, _text, delimiter=";")),  # box
     (700, 1021, _FLOAT),  # real
     (701, 1022, _FLOAT),  # double precision
-    (790, 791, ColumnType(Decimal, amount, _text)),  # money
+    (790, 791, ColumnType(Decimal, parse_money, _text)),  # money
     (1042, 1014, TEXT),  # character(n)
     (1043, 1015, TEXT),  # varchar(n)
     (1082, 1182, ColumnType(dt.date, _date, _text)),
     (1083, 1183, ColumnType(dt.time, _time, _text)),
-    (1114, 1115, _MOMENT),  # timestamp
-    (1184, 1185, _MOMENT),  # timestamptz
+    (1114, 1115, _TIMESTAMP),  # timestamp
+    (1184, 1185, _TIMESTAMP),  # timestamptz
     (1186, 1187, ColumnType(dt.timedelta, _interval, _interval_text)),
     (1266, 1270, ColumnType(dt.time, _time, _text)),  # timetz
-    (1700, 1231, ColumnType(Decimal, _number, _text)),  # numeric: a text, because a float would lose digits
+    (1700, 1231, ColumnType(Decimal, _decimal, _text)),  # numeric: a text, because a float would lose digits
     (2950, 2951, ColumnType(uuid.UUID, _uuid, _text)),
     (3802, 3807, _JSON),  # jsonb
 )
@@ -227,38 +230,38 @@ _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
 
 def _array_of(element: ColumnType) -> ColumnType:
     """Return the type of arrays of an element type. They become lists, nested for each dimension."""
-    mark = element.delimiter
-    exact = partial(_array, element.exact, mark)
-    plain = partial(_array, element.plain, mark)
-    return ColumnType(list, exact, plain, array_json(element.json, mark), element, mark)
+    delimiter = element.delimiter
+    exact = partial(_parse_array, element.exact, delimiter)
+    plain = partial(_parse_array, element.plain, delimiter)
+    return ColumnType(list, exact, plain, array_json(element.json, delimiter), element, delimiter)
 
 
 def array_json(write: Writer, delimiter: str = ",") -> Writer:
     """Return the writer for arrays whose elements have this one."""
-    return lambda raw: _encode(_array(lambda one: msgspec.Raw(write(one)), delimiter, raw))
+    return lambda raw: _encode(_parse_array(lambda element: msgspec.Raw(write(element)), delimiter, raw))
 
 
-def known_types() -> dict[int, ColumnType]:
+def built_in_types() -> dict[int, ColumnType]:
     """Return the built-in types by oid, to which a session adds those of its database."""
-    types = {oid: one for oid, _, one in _BUILT_IN}
-    return types | {array: _array_of(one) for _, array, one in _BUILT_IN}
+    types = {oid: column_type for oid, _, column_type in _BUILT_IN}
+    return types | {array_oid: _array_of(column_type) for _, array_oid, column_type in _BUILT_IN}
 
 
-def type_of(types: Mapping[int, ColumnType], kind: str, base: int, element: int) -> ColumnType:
-    """Return how to read a type that a database has added. `kind`: ``typtype`` in `pg_type`. `base`: the type that a
+def user_defined_type(types: Mapping[int, ColumnType], typtype: str, base: int, element: int) -> ColumnType:
+    """Return how to read a type that a database has added. `typtype`: ``typtype`` in `pg_type`. `base`: the type that a
     domain restricts. `element`: the type of an array's elements."""
-    if kind == "d" and base in types:
+    if typtype == "d" and base in types:
         return types[base]
     if element:
         return _array_of(types.get(element, TEXT))
     return TEXT
 
 
-def _array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
+def _parse_array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
     """Read an array as Postgres writes it: ``{1,NULL,"a \\"b\\""}``, or with bounds, ``[0:1]={1,2}``."""
     text = raw.decode()
     levels: list[list[Any]] = [[]]
-    for token in _TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):
+    for token in _ARRAY_TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):
         word, quoted = token.group(0, 1)
         if word == "{":
             if len(levels) == 6:
@@ -270,11 +273,11 @@ def _array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
             inner = levels.pop()
             levels[-1].append(inner)
         elif quoted is not None:
-            levels[-1].append(convert(_unescaped(quoted).encode()))
+            levels[-1].append(convert(_unescape(quoted).encode()))
         else:
             levels[-1].append(None if word == "NULL" else convert(word.encode()))
     return levels[0]
 
 
-def _unescaped(text: str) -> str:
+def _unescape(text: str) -> str:
     return _ESCAPE.sub(r"\1", text) if "\\" in text else text

@@ -1,1 +1,1 @@
-"""Administration: dead letters."""
+"""Administration: dead letters, the depth of queues, and reading messages without a subscriber."""

@@ -18,7 +18,7 @@ import aiormq.exceptions
 
 from streamfw.broker import DeadLetters
 from streamfw.contracts.administration import LETTERS_PER_PAGE
-from streamfw.contracts.supervisor import DONE, Pause
+from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, Unroutable
 from streamfw.message import (
     DEAD_LETTER_HEADERS,
@@ -38,19 +38,19 @@ from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.frame_reader import properties_of
 from streamfw_rabbit.amqp.message_headers import (
-    LETTER_FROM,
-    copied,
-    first_route,
+    DEAD_LETTER_ROUTE_HEADER,
     key_of,
-    malformed,
-    put_aside_by,
-    told_by_server,
+    latest_death,
+    malformed_headers,
+    properties_for_copy,
+    route_header_for_requeue,
+    server_dead_letter_headers,
     visible_headers,
 )
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone
 from streamfw_rabbit.publish.publisher import RabbitPublisher
-from streamfw_rabbit.topology.declarations import group_queue, has_exchange, is_group_queue, is_kept
+from streamfw_rabbit.topology.declarations import group_queue, has_exchange, is_group_queue, is_kept_name
 
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
@@ -59,17 +59,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("streamfw.rabbit")
 T = TypeVar("T")
 
-_BATCH: Final = 100
-# Each returned or acknowledged message is a command for a quorum queue. If too many are under way, the server delays
+_MAX_GETS_PER_ROUND_TRIP: Final = 100
+# Each returned or acknowledged message is a command for a quorum queue. If too many are in flight, the server delays
 # them and then sends them out of order (soft limit of rabbit_fifo_client; seen on 3.10 from the 34th on).
-_IN_ORDER: Final = 32
-# How often, and after how many seconds, to check whether returned messages have arrived.
-_LOOKS: Final = 100
-_PAUSE: Final = 0.01
-_NOT_IMPLEMENTED: Final = 540
+_MAX_ORDERED_SETTLEMENTS: Final = 32
+# how often to check whether returned messages have arrived
+_MAX_REQUEUE_CHECKS: Final = 100
+_REQUEUE_POLL_SECONDS: Final = 0.01
+_NOT_IMPLEMENTED: Final = 540  # AMQP's reply code; a stream answers Basic.Get with it
 
 
-class Taken:
+class TakenMessage:
     """A message that was taken from a queue for inspection."""
 
     __slots__ = ("body", "properties", "route", "tag")
@@ -80,13 +80,13 @@ class Taken:
         self.route = message.exchange or "", message.routing_key or ""
         try:
             self.properties = properties_of(message.header)
-            _ = self.properties.headers  # decoded here once, not by every reader of the table
+            _ = self.properties.headers  # decoded here once, not by every reader of the headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
-            self.properties = Properties(raw_headers=dict(malformed(error).pairs))
+            self.properties = Properties(raw_headers=dict(malformed_headers(error).pairs))
 
 
-class Table:
-    """A channel that takes messages from one queue.
+class QueueBrowser:
+    """Takes messages from one queue through a channel. Each is then acknowledged, or returned to the queue.
 
     Returned messages count as delivered once more (before RabbitMQ 4.3, if they are returned with a nack). So only the
     needed messages are taken. The queue for dead letters without a subscriber has a very high limit. Other queues have
@@ -97,103 +97,120 @@ class Table:
         self._channel = channel
         self._queue = queue
 
-    async def waiting(self) -> int:
+    async def count_waiting(self) -> int:
         """Return how many messages can be taken."""
-        found = await self._channel.queue_declare(self._queue, passive=True)
-        return found.message_count or 0 if found is not None else 0
+        reply = await self._channel.queue_declare(self._queue, passive=True)
+        return reply.message_count or 0 if reply is not None else 0
 
-    async def take(self, most: int) -> list[Taken]:
-        """Take at most `most` messages, in pages of one round trip each. (An earlier round trip counts them, because on
-        a quorum queue an empty answer costs as much as a message.)"""
-        taken: list[Taken] = []
-        while len(taken) < most:
-            page = max(1, min(most - len(taken), _BATCH, await self.waiting()))
-            came = [Taken(message) for message in await self._channel.get_many(self._queue, page)]
-            taken += came
-            if len(came) < page:
+    async def take(self, limit: int) -> list[TakenMessage]:
+        """Take at most `limit` messages, in pages of one round trip each.
+
+        An earlier round trip counts them, because on a quorum queue an empty reply costs as much as a message.
+        """
+        taken: list[TakenMessage] = []
+        while len(taken) < limit:
+            page_size = max(1, min(limit - len(taken), _MAX_GETS_PER_ROUND_TRIP, await self.count_waiting()))
+            page = [TakenMessage(message) for message in await self._channel.get_many(self._queue, page_size)]
+            taken += page
+            if len(page) < page_size:
                 break
         return taken
 
-    async def end(self, message: Taken) -> None:
+    async def ack(self, message: TakenMessage) -> None:
+        """Acknowledge a message, which removes it from the queue."""
         await self._channel.basic_ack(message.tag)
-        self._channel.out.remove(message.tag)
+        self._channel.unacked_tags.remove(message.tag)
 
     async def purge(self) -> int:
-        gone = await self._channel.queue_purge(self._queue)
-        return gone.message_count or 0 if gone is not None else 0
+        """Remove all waiting messages, and return their number."""
+        reply = await self._channel.queue_purge(self._queue)
+        return reply.message_count or 0 if reply is not None else 0
 
-    async def give_back(self) -> None:
-        """Return the remaining messages to their places, in order. Closing the channel at once would mix them up.
+    async def requeue_remaining(self) -> None:
+        """Return the unacknowledged messages to their positions, in order. Closing the channel at once would mix them
+        up.
 
-        Only as many at a time as the server keeps in order. A quorum queue needs a moment for it, and a reader that
-        came at once would find nothing. So each step is waited for, unless another consumer takes the messages.
+        They go back in groups as large as the server keeps in order. A quorum queue needs a moment for each group, and
+        a reader that came at once would find nothing. So each group is waited for, unless another consumer takes the
+        messages.
         """
-        await self._channel.rested()
-        tags = sorted(self._channel.out)
+        await self._channel.wait_idle()
+        tags = sorted(self._channel.unacked_tags)
         if not tags or self._channel.is_closed:
             return
-        alone = True
-        expected = await self.waiting()
-        for begin in range(0, len(tags), _IN_ORDER):
-            group = tags[begin : begin + _IN_ORDER]
+        is_only_reader = True
+        expected = await self.count_waiting()
+        for start in range(0, len(tags), _MAX_ORDERED_SETTLEMENTS):
+            group = tags[start : start + _MAX_ORDERED_SETTLEMENTS]
             await self._channel.basic_nack(group[-1], multiple=True, requeue=True)
             expected += len(group)
-            alone = alone and await self._there(expected)
+            is_only_reader = is_only_reader and await self._wait_for_count(expected)
 
-    async def _there(self, expected: int) -> bool:
+    async def _wait_for_count(self, expected: int) -> bool:
         """Wait until `expected` messages can be taken. Return False if another consumer takes them."""
-        for _ in range(_LOOKS):
-            if await self.waiting() >= expected:
+        for _ in range(_MAX_REQUEUE_CHECKS):
+            if await self.count_waiting() >= expected:
                 return True
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_REQUEUE_POLL_SECONDS)
         return False
 
 
 @asynccontextmanager
-async def looking(
+async def browse_queue(
     supervisor: ConnectionSupervisor, queue: str, *, on_own_connection: bool = False
-) -> AsyncIterator[Table | None]:
-    """Yield the messages of a queue, or None if it does not exist. All messages that were taken and not finished
-    return, also after a cancellation. `on_own_connection`: for a queue that another program may have declared."""
-    on = supervisor.on_own_connection if on_own_connection else supervisor.declarations
-    async with on(f"looking into queue {queue!r}") as channel:
-        table: Table | None = Table(channel, queue)
+) -> AsyncIterator[QueueBrowser | None]:
+    """Yield a browser for a queue, or None if the queue does not exist.
+
+    All messages that were taken and not acknowledged return, also after a cancellation. Set `on_own_connection` for a
+    queue that another program may have declared.
+    """
+    open_channel = supervisor.on_own_connection if on_own_connection else supervisor.declarations
+    async with open_channel(f"looking into queue {queue!r}") as channel:
+        browser: QueueBrowser | None = QueueBrowser(channel, queue)
         try:
-            await Table(channel, queue).waiting()
+            await QueueBrowser(channel, queue).count_waiting()
         except aiormq.exceptions.ChannelNotFoundEntity:
-            table = None
+            browser = None
         try:
-            yield table
+            yield browser
         finally:
-            if table is not None:
-                await table.give_back()
+            if browser is not None:
+                await browser.requeue_remaining()
 
 
-async def adopt(supervisor: ConnectionSupervisor, publishing: RabbitPublisher, name: str, queue: str) -> int:
+async def adopt_dead_letters(
+    supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, queue: str
+) -> int:
     """Move messages that were stored for `name` before it had a group to that group's queue. Return their number.
 
     Raises a `BrokerError`. Messages that were not moved stay where they are.
     """
     moved = 0
-    if not await is_kept(supervisor, name):
+    if not await is_kept_name(supervisor, name):
         return 0  # a queue of that name belongs to another program
-    async with looking(supervisor, name) as table:
-        while table is not None and (taken := await table.take(_IN_ORDER)):
+    async with browse_queue(supervisor, name) as browser:
+        while browser is not None and (taken := await browser.take(_MAX_ORDERED_SETTLEMENTS)):
             # If this were interrupted, published messages would exist twice.
-            moved += await to_its_end(_moved(table, taken, publishing, name, queue))
+            moved += await to_its_end(_move_to_queue(browser, taken, publisher, name, queue))
     return moved
 
 
-async def _moved(table: Table, taken: Sequence[Taken], publishing: RabbitPublisher, name: str, queue: str) -> int:
-    """Move all messages together, which takes as long as moving one. They are published in this order."""
+async def _move_to_queue(
+    browser: QueueBrowser, taken: Sequence[TakenMessage], publisher: RabbitPublisher, name: str, queue: str
+) -> int:
+    """Move messages from the queue `name` to `queue`, and return their number.
 
-    async def move(one: Taken) -> bool:
-        return await _passed_on(publishing, one, queue, copied(one.properties, {}), name)
+    They are published together, in this order, which takes as long as moving one. Only those that arrived are
+    acknowledged.
+    """
+
+    async def move(message: TakenMessage) -> bool:
+        return await _republish(publisher, message, queue, properties_for_copy(message.properties, {}), name)
 
     results = await asyncio.gather(*map(move, taken), return_exceptions=True)
-    for one, result in zip(taken, results, strict=True):
+    for message, result in zip(taken, results, strict=True):
         if result is True:
-            await table.end(one)
+            await browser.ack(message)
     for result in results:
         if isinstance(result, BaseException):
             raise result
@@ -202,10 +219,12 @@ async def _moved(table: Table, taken: Sequence[Taken], publishing: RabbitPublish
     return len(taken)
 
 
-async def try_adopting(supervisor: ConnectionSupervisor, publishing: RabbitPublisher, name: str, queue: str) -> Pause:
-    """A step that a supervisor repeats until `adopt` works or is refused."""
+async def try_adopting(
+    supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, queue: str
+) -> StepResult:
+    """Run `adopt_dead_letters` once. A supervisor repeats this step until it works or is refused."""
     try:
-        await adopt(supervisor, publishing, name, queue)
+        await adopt_dead_letters(supervisor, publisher, name, queue)
     except BrokerError as error:
         level = logging.INFO if error.transient else logging.WARNING
         log.log(level, "taking over %r for %r: %s", name, queue, error)
@@ -214,25 +233,29 @@ async def try_adopting(supervisor: ConnectionSupervisor, publishing: RabbitPubli
     return DONE
 
 
-async def _passed_on(publishing: RabbitPublisher, one: Taken, queue: str, properties: Properties, name: str) -> bool:
-    """Publish a message to a queue. Return False if the queue does not exist. Raises a `BrokerError` if that is
-    unknown."""
-    message = Outgoing(name=queue, body=one.body, message_id=one.properties.message_id or "")
-    failed = await publishing.send("", queue, message, properties)
-    if failed is not None and not isinstance(failed, Unroutable):
-        raise BrokerUnavailable(f"moving a message from queue {name!r}: {failed}") from failed
-    return failed is None
+async def _republish(
+    publisher: RabbitPublisher, taken: TakenMessage, queue: str, properties: Properties, name: str
+) -> bool:
+    """Publish a taken message to `queue`. Return False if that queue does not exist.
+
+    Raises a `BrokerError` if the result is unknown. `name` is the message's present queue, for the error's text.
+    """
+    message = Outgoing(name=queue, body=taken.body, message_id=taken.properties.message_id or "")
+    error = await publisher.send("", queue, message, properties)
+    if error is not None and not isinstance(error, Unroutable):
+        raise BrokerUnavailable(f"moving a message from queue {name!r}: {error}") from error
+    return error is None
 
 
-def message_of(name: str, one: Taken) -> Message:
+def message_of(name: str, taken: TakenMessage) -> Message:
     """Return a message that was taken from a queue, as a handler would see it."""
-    properties = one.properties
+    properties = taken.properties
     headers = visible_headers(properties)
-    if more := [pair for pair in told_by_server(properties.headers) if pair[0] not in headers]:
-        headers = Headers.of((*headers.pairs, *more))
+    if server_headers := [pair for pair in server_dead_letter_headers(properties.headers) if pair[0] not in headers]:
+        headers = Headers.of((*headers.pairs, *server_headers))
     return Message(
         name=name,
-        body=one.body,
+        body=taken.body,
         message_id=properties.message_id or "",
         key=key_of(properties.headers),
         timestamp=properties.timestamp or 0.0,
@@ -245,23 +268,23 @@ class RabbitDeadLetters(DeadLetters):
     closed."""
 
     def __init__(
-        self, supervisor: ConnectionSupervisor, publishing: RabbitPublisher, name: str, is_closed: Callable[[], bool]
+        self, supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, is_closed: Callable[[], bool]
     ) -> None:
         self._supervisor = supervisor
-        self._publishing = publishing
+        self._publisher = publisher
         self._name = name
         self._is_closed = is_closed
-        self._clashes: dict[str, bool] = {}
+        self._name_clashes: dict[str, bool] = {}  # origin -> the result of `_belongs_to_other_group`
 
     def _check_open(self) -> None:
         if self._is_closed():
             raise BrokerClosed("the connection to RabbitMQ was closed")
 
     @asynccontextmanager
-    async def _looking(self) -> AsyncIterator[Table | None]:
+    async def _browse(self) -> AsyncIterator[QueueBrowser | None]:
         try:
-            async with looking(self._supervisor, self._name, on_own_connection=True) as table:
-                yield table
+            async with browse_queue(self._supervisor, self._name, on_own_connection=True) as browser:
+                yield browser
         except ChannelGone as error:
             if error.closed.code != _NOT_IMPLEMENTED:
                 raise
@@ -270,92 +293,115 @@ class RabbitDeadLetters(DeadLetters):
             ) from error
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """See `DeadLetters.list`. A subscriber cannot get the letters while they are being listed."""
+        """See `DeadLetters.list`. A subscriber cannot get the dead letters while they are being listed."""
         self._check_open()
-        async with self._looking() as table:
-            taken = [] if table is None else await table.take(limit)
-        return [message_of(self._name, one) for one in taken]
+        async with self._browse() as browser:
+            taken = [] if browser is None else await browser.take(limit)
+        return [message_of(self._name, message) for message in taken]
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
-        """The server keeps the letters of earlier pages as unacknowledged, until all of them return together."""
+        """Yield the dead letters in pages.
+
+        Those of earlier pages stay unacknowledged, until all of them return together.
+        """
         self._check_open()
-        async with self._looking() as table:
-            left = 0 if table is None else await table.waiting()
-            while table is not None and left > 0 and (taken := await table.take(min(left, LETTERS_PER_PAGE))):
-                left -= len(taken)
-                yield [message_of(self._name, letter) for letter in taken]
+        async with self._browse() as browser:
+            remaining = 0 if browser is None else await browser.count_waiting()
+            while (
+                browser is not None
+                and remaining > 0
+                and (taken := await browser.take(min(remaining, LETTERS_PER_PAGE)))
+            ):
+                remaining -= len(taken)
+                yield [message_of(self._name, message) for message in taken]
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.requeue`. A letter without an origin, or whose queue is missing, stays. Each letter is
+        """See `DeadLetters.requeue`. A dead letter without an origin, or whose queue is missing, stays. Each one is
         published first and acknowledged afterwards. After an interruption, it exists twice.
 
-        Raises `BrokerRefused` for a letter from a stream, because every group would get it again.
+        Raises `BrokerRefused` for a dead letter from a stream, because every group would get it again.
         """
-        return await self._each(message_ids, self._put_back)
+        return await self._process_and_ack(message_ids, self._requeue_to_origin)
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.purge`."""
         if message_ids is not None:
-            return await self._each(message_ids, _nothing)
+            return await self._process_and_ack(message_ids, _accept_all)
         self._check_open()
-        async with self._looking() as table:
-            return 0 if table is None else await table.purge()
+        async with self._browse() as browser:
+            return 0 if browser is None else await browser.purge()
 
-    async def _each(self, message_ids: Sequence[str] | None, end: Callable[[Taken], Awaitable[bool]]) -> int:
-        """Acknowledge the chosen letters, and return their number. Letters that come back meanwhile are not
-        included."""
+    async def _process_and_ack(
+        self, message_ids: Sequence[str] | None, process: Callable[[TakenMessage], Awaitable[bool]]
+    ) -> int:
+        """Call `process` for the chosen dead letters (None: all), and acknowledge those for which it returns True.
+
+        Returns their number. Dead letters that come back meanwhile are not included.
+        """
         self._check_open()
-        wanted = None if message_ids is None else frozenset(message_ids)
-        ended = 0
-        async with self._looking() as table:
-            left = 0 if table is None else await table.waiting()
-            while table is not None and left > 0 and (taken := await table.take(min(left, _IN_ORDER))):
-                left -= len(taken)
-                for one in taken:
-                    if (wanted is None or one.properties.message_id in wanted) and await end(one):
-                        await table.end(one)
-                        ended += 1
-        return ended
+        chosen_ids = None if message_ids is None else frozenset(message_ids)
+        acked = 0
+        async with self._browse() as browser:
+            remaining = 0 if browser is None else await browser.count_waiting()
+            while (
+                browser is not None
+                and remaining > 0
+                and (taken := await browser.take(min(remaining, _MAX_ORDERED_SETTLEMENTS)))
+            ):
+                remaining -= len(taken)
+                for message in taken:
+                    if (chosen_ids is None or message.properties.message_id in chosen_ids) and await process(message):
+                        await browser.ack(message)
+                        acked += 1
+        return acked
 
-    async def _put_back(self, one: Taken) -> bool:
-        properties = copied(one.properties, first_route(one.properties.headers))
-        table = properties.raw_headers
-        assert isinstance(table, dict)
-        if ORIGIN_OFFSET in table:
-            identity = one_line(properties.message_id or "")
+    async def _requeue_to_origin(self, taken: TakenMessage) -> bool:
+        """Publish a dead letter, without its dead-letter headers, to the queue it came from.
+
+        Return False if there is none.
+        """
+        properties = properties_for_copy(taken.properties, route_header_for_requeue(taken.properties.headers))
+        header_table = properties.raw_headers
+        assert isinstance(header_table, dict)
+        if ORIGIN_OFFSET in header_table:
+            printable_id = one_line(properties.message_id or "")
             raise BrokerRefused(
-                f"message {identity} in {self._name!r} came from a stream, where every group would get it again; "
+                f"message {printable_id} in {self._name!r} came from a stream, where every group would get it again; "
                 "subscribe to the dead letters to handle it"
             )
-        removed = DEAD_LETTER_HEADERS | {DUE, EXPIRES, LETTER_FROM}
-        properties.raw_headers = {name: value for name, value in table.items() if name not in removed}
+        dropped_headers = DEAD_LETTER_HEADERS | {DUE, EXPIRES, DEAD_LETTER_ROUTE_HEADER}
+        properties.raw_headers = {name: value for name, value in header_table.items() if name not in dropped_headers}
         properties.timestamp = int(time.time())  # its age starts again
-        origin = visible_headers(one.properties).get(ORIGIN)
-        for queue in _origins(one):
-            if queue == origin and await self._is_another_groups(queue):
+        origin = visible_headers(taken.properties).get(ORIGIN)
+        for queue in _origin_queues(taken):
+            if queue == origin and await self._belongs_to_other_group(queue):
                 continue
-            if await _passed_on(self._publishing, one, queue, properties, self._name):
+            if await _republish(self._publisher, taken, queue, properties, self._name):
                 return True
         return False
 
-    async def _is_another_groups(self, origin: str) -> bool:
-        """Return whether `origin` is a plain name, and the queue of that name belongs to a group of another."""
-        if origin not in self._clashes:
-            is_groups = await is_group_queue(self._supervisor, origin)
-            self._clashes[origin] = is_groups and await has_exchange(self._supervisor, origin)
-        return self._clashes[origin]
+    async def _belongs_to_other_group(self, origin: str) -> bool:
+        """Return whether `origin` is a plain name, while the queue called `origin` belongs to a group of another name.
+
+        A dead letter must not be requeued there.
+        """
+        if origin not in self._name_clashes:
+            is_queue_of_group = await is_group_queue(self._supervisor, origin)
+            self._name_clashes[origin] = is_queue_of_group and await has_exchange(self._supervisor, origin)
+        return self._name_clashes[origin]
 
 
-def _origins(one: Taken) -> list[str]:
-    """Return the queues that a letter may come from: that of a group, a `RabbitQueue`, or the one from which the server
-    has moved it."""
-    headers = visible_headers(one.properties)
+def _origin_queues(taken: TakenMessage) -> list[str]:
+    """Return the queues that a dead letter may come from: that of a group, a `RabbitQueue`, or the one from which the
+    server has moved it.
+    """
+    headers = visible_headers(taken.properties)
     origin = headers.get(ORIGIN)
     group = headers.get(ORIGIN_GROUP)
-    found = [group_queue(origin, group), origin] if origin and group else []
-    put_aside = put_aside_by(one.properties.headers)
-    return found if put_aside is None else [*found, put_aside[0]]
+    queues = [group_queue(origin, group), origin] if origin and group else []
+    dead_lettered_from = latest_death(taken.properties.headers)
+    return queues if dead_lettered_from is None else [*queues, dead_lettered_from[0]]
 
 
-async def _nothing(one: Taken) -> bool:
+async def _accept_all(taken: TakenMessage) -> bool:
     return True

@@ -24,36 +24,48 @@ async def read_queues(
     without subscriptions, and `BrokerError`."""
     if not subscriptions:
         raise Unsupported("RabbitMQ does not list its queues over AMQP: name an app, whose queues are known")
-    wanted = {(one.name, one.group): queue_name(one, settings) for one in subscriptions}
-    wanted |= {(one.listed_at, ""): one.listed_at for one in subscriptions if one.listed_at is not None}
+    queue_by_key = {
+        (subscription.name, subscription.group): queue_name(subscription, settings) for subscription in subscriptions
+    }
+    queue_by_key |= {
+        (subscription.listed_at, ""): subscription.listed_at
+        for subscription in subscriptions
+        if subscription.listed_at is not None
+    }
     # Our queues of dead letters have only the idle consumers that keep them from expiring.
-    kept = {one.listed_at for one in subscriptions if plan_of(one, settings).declare == "declare"}
-    found = [
-        await status_of(supervisor, *key, queue, not key[1] and queue in kept) for key, queue in sorted(wanted.items())
+    kept_alive = {
+        subscription.listed_at for subscription in subscriptions if plan_of(subscription, settings).declare == "declare"
+    }
+    statuses = [
+        await status_of(supervisor, *key, queue, not key[1] and queue in kept_alive)
+        for key, queue in sorted(queue_by_key.items())
     ]
-    return [status for status in found if status is not None]
+    return [status for status in statuses if status is not None]
 
 
 async def count_delayed(supervisor: ConnectionSupervisor, subscription: Subscription, settings: Settings) -> int:
     """Return the number of messages in the retry queues that lead to a subscription's queue. Raises `BrokerError`."""
     count = 0
     for ladder in ladders_of(plan_of(subscription, settings)):
-        for queue in await ladder.existing(supervisor):
-            status = await status_of(supervisor, subscription.name, subscription.group, queue, kept=True)
+        for queue in await ladder.existing_queues(supervisor):
+            status = await status_of(supervisor, subscription.name, subscription.group, queue, is_kept_alive=True)
             if status is not None:
                 count += status.waiting or 0
     return count
 
 
 async def status_of(
-    supervisor: ConnectionSupervisor, name: str, group: str, queue: str, kept: bool
+    supervisor: ConnectionSupervisor, name: str, group: str, queue: str, is_kept_alive: bool
 ) -> QueueStatus | None:
-    """Return the depth of one queue, or None if it does not exist. `kept`: its consumers are only our idle ones."""
+    """Return the depth of one queue, or None if it does not exist.
+
+    `is_kept_alive`: its only consumers are our idle ones, which keep it from expiring and are not reported.
+    """
     try:
         async with supervisor.declarations(f"looking at queue {queue!r}") as channel:
-            answer = await channel.queue_declare(queue, passive=True)
+            reply = await channel.queue_declare(queue, passive=True)
     except NotFound:
         return None
     return QueueStatus(
-        name=name, group=group, waiting=answer.message_count, consumers=0 if kept else answer.consumer_count
+        name=name, group=group, waiting=reply.message_count, consumers=0 if is_kept_alive else reply.consumer_count
     )

@@ -1,7 +1,7 @@
 """Takes messages from the queue of a group, for ``peek`` and for removals.
 
-A quorum queue with a single active consumer has no Basic.Get, and AMQP does not tell whether a queue is one. So the
-messages of a queue without consumers are taken as a consumer.
+A quorum queue with a single active consumer has no Basic.Get, and AMQP does not show whether a queue is of that type.
+So the messages of a queue without consumers are taken as a consumer.
 """
 
 from __future__ import annotations
@@ -20,57 +20,61 @@ from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone
 
-from .dead_letters import Table, Taken, message_of
+from .dead_letters import QueueBrowser, TakenMessage, message_of
 
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
 
 
-_SILENCE: Final = 1.0  # seconds without a message, after which a consumer asks whether any are left
-_LOCKED: Final = 405
-_MOST_PREFETCH: Final = 2000  # of a quorum queue
+_IDLE_TIMEOUT_SECONDS: Final = 1.0  # after this time without a message, a consumer checks whether any are left
+_RESOURCE_LOCKED: Final = 405  # AMQP's reply code
+_MAX_PREFETCH: Final = 2000  # of a quorum queue
 
 
-class _Consumed(Table):
-    """A table that takes messages as a consumer. It gets up to `window` at a time."""
+class _ConsumingBrowser(QueueBrowser):
+    """A browser that takes messages as a consumer, instead of with Basic.Get. It gets up to `prefetch` at a time."""
 
-    def __init__(self, channel: DeclaringChannel, queue: str, window: int) -> None:
+    def __init__(self, channel: DeclaringChannel, queue: str, prefetch: int) -> None:
         super().__init__(channel, queue)
-        self._window = window
-        self._came: asyncio.Queue[Taken] = asyncio.Queue()
-        self._tag: str | None = None
+        self._prefetch = prefetch
+        self._received: asyncio.Queue[TakenMessage] = asyncio.Queue()
+        self._consumer_tag: str | None = None
 
     async def _on_message(self, message: DeliveredMessage) -> None:
-        self._channel.out.add(message.delivery_tag or 0)
-        self._came.put_nowait(Taken(message))
+        self._channel.unacked_tags.add(message.delivery_tag or 0)
+        self._received.put_nowait(TakenMessage(message))
 
-    async def take(self, most: int) -> list[Taken]:
-        if self._tag is None:
-            await self._channel.basic_qos(prefetch_count=self._window)
-            self._tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag
-        taken: list[Taken] = []
-        while len(taken) < most:
+    async def take(self, limit: int) -> list[TakenMessage]:
+        """Take at most `limit` messages.
+
+        Return early if none arrives, and the queue is empty or has another consumer.
+        """
+        if self._consumer_tag is None:
+            await self._channel.basic_qos(prefetch_count=self._prefetch)
+            self._consumer_tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag
+        taken: list[TakenMessage] = []
+        while len(taken) < limit:
             try:
-                async with asyncio.timeout(_SILENCE):
-                    taken.append(await self._came.get())
+                async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
+                    taken.append(await self._received.get())
             except TimeoutError:
-                found = await self._channel.queue_declare(self._queue, passive=True)
-                if self._came.empty() and (not found.message_count or (found.consumer_count or 0) > 1):
+                reply = await self._channel.queue_declare(self._queue, passive=True)
+                if self._received.empty() and (not reply.message_count or (reply.consumer_count or 0) > 1):
                     break
         return taken
 
-    async def give_back(self) -> None:
-        if self._tag is not None and not self._channel.is_closed:
-            await self._channel.basic_cancel(self._tag)
-        await super().give_back()
+    async def requeue_remaining(self) -> None:
+        if self._consumer_tag is not None and not self._channel.is_closed:
+            await self._channel.basic_cancel(self._consumer_tag)
+        await super().requeue_remaining()
 
 
-def lacks_get(error: ChannelGone) -> bool:
+def is_get_refused(error: ChannelGone) -> bool:
     """Return whether a queue has refused Basic.Get because of its single active consumer."""
-    return error.closed.code == _LOCKED and "basic.get" in str(error)
+    return error.closed.code == _RESOURCE_LOCKED and "basic.get" in str(error)
 
 
-def only_for_its_consumer(step: str, queue: str) -> Unsupported:
+def single_consumer_refusal(step: str, queue: str) -> Unsupported:
     """Return the refusal for a queue whose single active consumer runs."""
     return Unsupported(
         f"RabbitMQ cannot {step} while {queue!r} has its single active consumer, which alone may read the messages: "
@@ -80,30 +84,35 @@ def only_for_its_consumer(step: str, queue: str) -> Unsupported:
 
 @asynccontextmanager
 async def reading(
-    supervisor: ConnectionSupervisor, queue: str, step: str, window: int = PORTION
-) -> AsyncIterator[Table | None]:
-    """Yield the messages of a queue, or None if it does not exist. Those that are taken and not ended return.
-    `step`: the purpose, for a refusal. `window`: the most that are taken at a time."""
+    supervisor: ConnectionSupervisor, queue: str, step: str, prefetch: int = PORTION
+) -> AsyncIterator[QueueBrowser | None]:
+    """Yield a browser for a queue, or None if the queue does not exist. Messages that are taken and not acknowledged
+    return.
+
+    `step` is the purpose, for the text of a refusal. `prefetch` limits how many messages are taken at a time.
+    """
     try:
         async with supervisor.on_own_connection(f"looking into queue {queue!r}") as channel:
             try:
-                found = await channel.queue_declare(queue, passive=True)
+                reply = await channel.queue_declare(queue, passive=True)
             except aiormq.exceptions.ChannelNotFoundEntity:
                 yield None
                 return
-            table = Table(channel, queue) if found.consumer_count else _Consumed(channel, queue, window)
+            browser = (
+                QueueBrowser(channel, queue) if reply.consumer_count else _ConsumingBrowser(channel, queue, prefetch)
+            )
             try:
-                yield table
+                yield browser
             finally:
-                await table.give_back()
+                await browser.requeue_remaining()
     except ChannelGone as error:
-        if lacks_get(error):
-            raise only_for_its_consumer(step, queue) from error
+        if is_get_refused(error):
+            raise single_consumer_refusal(step, queue) from error
         raise
 
 
 async def peek_ordered(supervisor: ConnectionSupervisor, queue: str, limit: int) -> Sequence[Message]:
     """See `Administration.peek`, for a queue that has refused Basic.Get."""
-    async with reading(supervisor, queue, "show waiting messages", window=min(limit, _MOST_PREFETCH)) as table:
-        taken = [] if table is None else await table.take(min(limit, _MOST_PREFETCH, await table.waiting()))
-    return [message_of(queue, one) for one in taken]
+    async with reading(supervisor, queue, "show waiting messages", prefetch=min(limit, _MAX_PREFETCH)) as browser:
+        taken = [] if browser is None else await browser.take(min(limit, _MAX_PREFETCH, await browser.count_waiting()))
+    return [message_of(queue, message) for message in taken]

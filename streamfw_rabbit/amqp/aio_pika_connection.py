@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import aio_pika
 
-from streamfw.brokerkit.hosts import best_first
+from streamfw.brokerkit.hosts import healthy_first
 from streamfw.errors import BrokerError
-from streamfw_rabbit.errors import DRIVER_ERRORS, translated
+from streamfw_rabbit.errors import DRIVER_ERRORS, translate_error
 
 from .connecting import ConnectionOptions
 
@@ -16,14 +16,14 @@ async def connect(options: ConnectionOptions) -> aio_pika.Connection:
     password = await options.current_password()
     tls = options.current_tls()
     failures: list[BrokerError] = []
-    for host, port in best_first(options.hosts):
+    for host, port in healthy_first(options.hosts):
         url = options.url(host, port, password).update_query(name=options.name)
         connection = aio_pika.Connection(url, ssl_context=tls)
         try:
             await connection.connect(options.timeout)
         except DRIVER_ERRORS as error:
             await connection.close()
-            failures.append(translated(error, f"connecting to {host}:{port}"))
+            failures.append(translate_error(error, f"connecting to {host}:{port}"))
         else:
             return connection
     raise failures[-1]

@@ -18,7 +18,7 @@ Theory of operation
     return False, and `Channel.publish` raises.
 
     When a channel ends, the following happens at once and in this order: `Channel.closed` is set, every open receipt
-    gets it as its answer, unwritten settlements are dropped, and `Channel.on_closed` is called. The inbox keeps its
+    gets it as its result, unwritten settlements are dropped, and `Channel.on_closed` is called. The inbox keeps its
     deliveries, but they can no longer be settled.
 
     Methods that wait also finish if their caller is cancelled, because an interrupted AMQP call would close the
@@ -36,7 +36,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 import msgspec
 
 from streamfw.contracts.supervisor import Supervisor
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 
 from . import field_tables as _tables
 
@@ -116,71 +116,80 @@ class RawDelivery(Protocol):
 
 
 class Returned(msgspec.Struct, frozen=True):
-    """No queue accepted a mandatory message (`code` 312, ``NO_ROUTE``), so it is not stored."""
+    """The result of a mandatory publish that no queue accepted (`code` 312, ``NO_ROUTE``).
+
+    The message is not stored.
+    """
 
     code: int
     text: str
 
 
 class Nacked(msgspec.Struct, frozen=True):
-    """The server rejected the message, for example because a queue is full or has lost its leader."""
+    """The result of a publish that the server rejected, for example because a queue is full or has lost its leader."""
 
 
-class Open(msgspec.Struct, frozen=True):
-    """There is no answer yet, so the message may be stored."""
+class Unconfirmed(msgspec.Struct, frozen=True):
+    """The state of a publish to which the server has not replied yet. The message may be stored."""
 
 
 NACKED: Final = Nacked()
-OPEN: Final = Open()
+OPEN: Final = Unconfirmed()
 
-Answer: TypeAlias = "Returned | Nacked | Closed | Open | None"
-"""The result of a publish. None: confirmed and stored. `Closed`: the channel ended, and the message may be stored."""
+PublishResult: TypeAlias = "Returned | Nacked | CloseReason | Unconfirmed | None"
+"""The result of a publish.
+
+None: confirmed and stored. `CloseReason`: the channel ended, and the message may be stored.
+"""
 
 
-_ABANDONED: Final = Closed("local", 0, "its caller has given up")
+_ABANDONED: Final = CloseReason("local", 0, "its caller has given up")
 
 
 class Receipts:
-    """The answers to a group of publishes, by index. One future per group, not per message.
+    """The results of a group of publishes, by index. It uses one future per group, not per message.
 
-    `Channel.publish` gets the receipts and an index. The group is complete when every index has an answer. Only the
-    first answer for an index counts. Callers that create many can pass the running `loop`, because looking it up costs
+    `Channel.publish` gets the receipts and an index. The group is complete when every index has a result. Only the
+    first result for an index counts. Callers that create many can pass the running `loop`, because looking it up costs
     a system call before Python 3.12.
     """
 
-    __slots__ = ("_loop", "_waiter", "answers", "left")
+    __slots__ = ("_loop", "_waiter", "pending_count", "results")
 
     def __init__(self, count: int = 1, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
-        self.answers: list[Answer] = [OPEN] * count
-        self.left = count
-        """How many places have no answer yet."""
+        self.results: list[PublishResult] = [OPEN] * count
+        self.pending_count = count
+        """How many indexes have no result yet."""
         self._waiter: asyncio.Future[None] | None = None
 
-    def answer(self, place: int, answer: Answer) -> None:
-        """Set the answer for an index. Messages that were never sent get the error that prevented it."""
-        if self.answers[place] is not OPEN:
+    def set_result(self, index: int, result: PublishResult) -> None:
+        """Set the result for an index. Messages that were never sent get the error that prevented it."""
+        if self.results[index] is not OPEN:
             return
-        self.answers[place] = answer
-        self.left -= 1
-        if not self.left and self._waiter is not None and not self._waiter.done():
+        self.results[index] = result
+        self.pending_count -= 1
+        if not self.pending_count and self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     def abandon(self) -> None:
-        """Stop waiting for the missing answers, so that they can be forgotten."""
-        for place, answer in enumerate(self.answers):
-            if answer is OPEN:
-                self.answer(place, _ABANDONED)
+        """Stop waiting for the missing results, so that they can be forgotten."""
+        for index, result in enumerate(self.results):
+            if result is OPEN:
+                self.set_result(index, _ABANDONED)
 
-    async def wait(self) -> list[Answer]:
-        """Wait for all answers. Only one task may wait at a time. After a cancellation or timeout the existing answers
-        stay, and waiting again is possible."""
-        while self.left:
-            await self.waiting()
-        return self.answers
+    async def wait(self) -> list[PublishResult]:
+        """Wait for all results.
 
-    def waiting(self) -> asyncio.Future[None]:
-        """Return a future that resolves when all answers are there. Only the last returned future counts."""
+        Only one task may wait at a time. After a cancellation or timeout the existing results stay, and waiting again
+        is possible.
+        """
+        while self.pending_count:
+            await self.new_waiter()
+        return self.results
+
+    def new_waiter(self) -> asyncio.Future[None]:
+        """Return a future that resolves when all results are there. Only the last returned future counts."""
         waiter = (self._loop or asyncio.get_running_loop()).create_future()
         self._waiter = waiter
         return waiter
@@ -208,16 +217,16 @@ class Channel(Protocol):
     """The channel's number in AMQP. Later channels may use it again."""
     channel_id: int
     """Unique among all channels of this process."""
-    closed: Closed | None
+    closed: CloseReason | None
     """Why the channel ended. None while it is open."""
-    on_closed: Callable[[Closed], None] | None
+    on_closed: Callable[[CloseReason], None] | None
     """Called once when the channel ends. Set it right after opening. It is not called if `closed` is already set."""
     counters: ChannelCounters
     tasks: Supervisor
 
     @property
     def transport(self) -> Transport:
-        """The implementation."""
+        """Which of the two implementations this is."""
         ...
 
     # Consuming
@@ -233,7 +242,7 @@ class Channel(Protocol):
     """Called with the consumer tag if the *server* ends a consumer, because its queue was deleted or lost its leader.
     The channel stays open, and its deliveries can still be settled."""
     on_silence: Callable[[], None] | None
-    """Called again and again while the server has been silent for so long that it may soon give up the connection."""
+    """Called repeatedly while the server has been unresponsive for so long that it may soon drop the connection."""
 
     def take(self) -> list[RawDelivery]:
         """Remove and return all deliveries, in order."""
@@ -246,7 +255,7 @@ class Channel(Protocol):
     async def forbid_restart(self) -> None:
         """Make the server cancel the consumer of a quorum queue or stream that is deleted, until the next `qos`.
 
-        If the queue is back at once, 3.10 would start the consumer again without telling us, and then discard its
+        If the queue is back at once, 3.10 would start the consumer again without notifying us, and then discard its
         deliveries. 4.2 always cancels. These queues refuse new consumers on a channel with a shared prefetch, so this
         call sets one. It does nothing from 3.13 on, where an operator can forbid that.
         """
@@ -294,29 +303,33 @@ class Channel(Protocol):
         limit. From 4.3 on, they do not count a `nack` that requeues."""
         ...
 
-    async def commit(
-        self, acknowledged: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()
-    ) -> None:
-        """Commit these arguments of `ack`, and no others, in an AMQP transaction. `park`: then acknowledge all other
-        deliveries without a commit. `rejected`: tags to reject first, without a requeue. After the first call, the
-        channel can only settle this way. Raises `BrokerError`."""
+    async def commit(self, acks: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()) -> None:
+        """Send and commit acknowledgements in an AMQP transaction. Raises `BrokerError`.
+
+        - `acks`: pairs of tag and ``multiple``, as for `ack`. No others are committed.
+        - `park`: afterwards, acknowledge all other deliveries without a commit. That stops the server's
+          ``consumer_timeout`` for them.
+        - `rejected`: tags to reject first, without a requeue.
+
+        After the first call, the channel can only settle this way.
+        """
         ...
 
     # Publishing, on a channel that was opened with ``confirms=True``
 
     @property
     def unconfirmed(self) -> int:
-        """The number of publishes without an answer from the server, including abandoned ones."""
+        """The number of publishes without a reply from the server, including abandoned ones."""
         ...
 
     unconfirmed_bytes: int
     """The total size of their bodies, in bytes."""
 
-    def let_go(self) -> int:
+    def forget_abandoned(self) -> int:
         """Forget abandoned publishes, and return their number."""
         ...
 
-    on_answers: Callable[[], None] | None
+    on_confirms: Callable[[], None] | None
     """Called once after a read that brought confirms."""
 
     @property
@@ -331,11 +344,11 @@ class Channel(Protocol):
         properties: Properties,
         body: bytes,
         receipts: Receipts,
-        place: int = 0,
+        index: int = 0,
         *,
         mandatory: bool = True,
     ) -> int:
-        """Publish a message. The answer goes to `receipts` at `place`. Return the sequence number on this channel.
+        """Publish a message. The result goes to `receipts` at `index`. Return the sequence number on this channel.
 
         Raises `ChannelGone` if the channel is closed. Raises `ValueError` or `TypeError`, and sends nothing, if AMQP
         cannot encode the message, for example a name of more than 255 bytes.
@@ -343,10 +356,11 @@ class Channel(Protocol):
         ...
 
     def publish_plain(
-        self, exchange: str, routing_key: str, identity: str, stamp: int, body: bytes, receipts: Receipts
+        self, exchange: str, routing_key: str, message_id: str, timestamp: int, body: bytes, receipts: Receipts
     ) -> int:
         """Publish a typical message in fewer steps: mandatory, persistent, with an id and a time in whole seconds, and
-        without other properties or headers. The answer goes to index 0."""
+        without other properties or headers. The result goes to index 0.
+        """
         ...
 
     # Closing

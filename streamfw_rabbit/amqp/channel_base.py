@@ -1,5 +1,8 @@
-"""The part that both channel implementations share: publishes and their answers, calls that survive cancellation, and
-closing."""
+"""`BaseChannel`, the part that both implementations of `Channel` share: publishes and their confirms, calls that
+survive cancellation, and closing.
+
+Its public methods and attributes are described at `Channel`. *The library* is aiormq.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from pamqp import commands
 from pamqp.frame import marshal
 
 from streamfw.contracts.supervisor import Supervisor
-from streamfw_rabbit.errors import DRIVER_ERRORS, ChannelGone, Closed, closing_error, reason
+from streamfw_rabbit.errors import DRIVER_ERRORS, ChannelGone, CloseReason, close_reason_of, error_for_close
 
 from . import frame_writer as _frames
 from . import properties as _content
@@ -27,11 +30,11 @@ _channel_ids: Final = itertools.count(1)
 
 # Seconds between the last acknowledgement and closing a channel. If both are sent together, a quorum queue sometimes
 # misses the acknowledgement. After a quarter of a second, none was missed in our measurements.
-_LINGER: Final = 0.25
-_CLOSE_TIMEOUT: Final = 5.0
+_CLOSE_LINGER_SECONDS: Final = 0.25
+_CLOSE_TIMEOUT_SECONDS: Final = 5.0
 
 
-def told(callback: Callable[..., None] | None, *arguments: object) -> None:
+def call_listener(callback: Callable[..., None] | None, *arguments: object) -> None:
     """Call a listener, and log its exceptions. In a protocol callback they would cost the connection."""
     if callback is not None:
         try:
@@ -40,13 +43,13 @@ def told(callback: Callable[..., None] | None, *arguments: object) -> None:
             log.exception("a callback of a RabbitMQ channel failed: %r", callback)
 
 
-async def finished(call: Coroutine[Any, Any, T], calls: Supervisor) -> T:
-    """Finish a call of aiormq even if the caller is cancelled.
+async def run_shielded(call: Coroutine[Any, Any, T], supervisor: Supervisor) -> T:
+    """Run a call of aiormq in a task of `supervisor`, so that it finishes even if the caller is cancelled.
 
     When aiormq closes a connection, its calls end with `CancelledError`. That becomes a `ConnectionError`, because the
     caller was not cancelled.
     """
-    task = calls.call("calling RabbitMQ", call)
+    task = supervisor.call("calling RabbitMQ", call)
     await asyncio.wait({task})
     if task.cancelled():
         raise ConnectionError("the connection was closed during the call")
@@ -60,12 +63,12 @@ class ConnectionState(Protocol):
     tasks: Supervisor
     server_version: tuple[int, ...]
     blocked_since: float | None
-    closed: Closed | None
+    closed: CloseReason | None
 
 
 class BaseChannel(ABC):
     """A `Channel` on top of an aiormq channel (`library`), which handles AMQP's synchronous calls. The derived class
-    reads and writes frames. It calls `_confirmed`, `_was_returned` and `_ended`, and implements `_send`."""
+    reads and writes frames. It calls `_on_confirm`, `_on_return` and `_mark_closed`, and implements `_send`."""
 
     transport: ClassVar[Transport]
 
@@ -73,27 +76,28 @@ class BaseChannel(ABC):
         self.library = library
         self.number = library.number
         self.channel_id = next(_channel_ids)
-        self.closed: Closed | None = None
-        self.on_closed: Callable[[Closed], None] | None = None
+        self.closed: CloseReason | None = None  # why the channel ended
+        self.on_closed: Callable[[CloseReason], None] | None = None  # called once, when the channel ends
         self.counters = ChannelCounters()
-        self.on_delivery: Callable[[], None] | None = None
+        self.on_delivery: Callable[[], None] | None = None  # called after a read that filled an empty inbox
+        # Called with the tag of a consumer that the server has ended.
         self.on_cancelled: Callable[[str], None] | None = None
-        self.on_silence: Callable[[], None] | None = None
-        self.on_answers: Callable[[], None] | None = None
-        self.unconfirmed_bytes = 0
+        self.on_silence: Callable[[], None] | None = None  # called while the server is unresponsive
+        self.on_confirms: Callable[[], None] | None = None  # called after a read that brought confirms
+        self.unconfirmed_bytes = 0  # of the bodies in `_pending`
         self._connection = connection
         self.tasks = connection.tasks
         self._frame_max = connection.frame_max
         self._loop = asyncio.get_running_loop()
-        self._confirms = confirms
-        self._transacts = False
-        self._sequence = 0
-        # By sequence number: the receipts, the index in them, and the size of the body.
+        self._has_confirms = confirms
+        self._is_transactional = False  # set by the first `commit`
+        self._last_sequence = 0  # the sequence number of the latest publish
+        # The unconfirmed publishes, by sequence number: the receipts, the index in them, and the size of the body.
         self._pending: dict[int, tuple[Receipts, int, int]] = {}
-        self._returned: dict[int, Returned] = {}
-        self._closing: asyncio.Task[None] | None = None
-        self._settled_at = float("-inf")
-        self._when_closed: asyncio.Future[None] = self._loop.create_future()
+        self._returned: dict[int, Returned] = {}  # by sequence number, until the confirm follows
+        self._close_task: asyncio.Task[None] | None = None  # started by the first `close`
+        self._settled_at = float("-inf")  # loop time of the latest settlement
+        self._closed_future: asyncio.Future[None] = self._loop.create_future()
 
     def __repr__(self) -> str:
         return (
@@ -114,7 +118,7 @@ class BaseChannel(ABC):
         """Schedule a write for the end of this iteration of the event loop."""
 
     @abstractmethod
-    async def _flushed(self) -> None:
+    async def _flush_now(self) -> None:
         """Write at once, and wait until it is sent."""
 
     # Calls
@@ -140,7 +144,7 @@ class BaseChannel(ABC):
     ) -> None:
         call = self.library.basic_consume(
             queue,
-            _not_called,
+            _unused_callback,
             no_ack=no_ack,
             exclusive=exclusive,
             arguments=dict(arguments or {}),
@@ -156,13 +160,17 @@ class BaseChannel(ABC):
         await self._call("ending a consumer", self.library.basic_cancel(consumer_tag))
 
     async def _call(self, doing: str, call: Coroutine[Any, Any, object]) -> None:
+        """Await a call of aiormq to its end, and raise its errors as a `BrokerError`.
+
+        `doing` names the call in their text.
+        """
         if self.closed is not None:
             call.close()
             raise ChannelGone(self.closed, doing)
         try:
-            await finished(call, self.tasks)
+            await run_shielded(call, self.tasks)
         except DRIVER_ERRORS as error:
-            raise closing_error(self.closed or self._connection.closed or reason(error), doing) from error
+            raise error_for_close(self.closed or self._connection.closed or close_reason_of(error), doing) from error
 
     # Settling
 
@@ -176,6 +184,7 @@ class BaseChannel(ABC):
         return self._settle(_frames.reject_frame(self.number, tag, requeue))
 
     def _settle(self, frame: bytes) -> bool:
+        """Send an ack, nack or reject frame. Return False if the channel is closed."""
         if self.closed is not None:
             self.counters.late += 1
             return False
@@ -184,26 +193,25 @@ class BaseChannel(ABC):
         self._send(frame)
         return True
 
-    async def commit(
-        self, acknowledged: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()
-    ) -> None:
-        # The rollback withdraws what was parked. Without it, the commit would end unhandled messages.
-        first = commands.Tx.Rollback() if self._transacts else commands.Tx.Select()
-        self._transacts = True
-        frames = [marshal(first, self.number)]
+    async def commit(self, acks: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()) -> None:
+        # The rollback withdraws the parked acknowledgements. Without it, the commit would remove unhandled messages.
+        first_method = commands.Tx.Rollback() if self._is_transactional else commands.Tx.Select()
+        self._is_transactional = True
+        frames = [marshal(first_method, self.number)]
         frames += [_frames.reject_frame(self.number, tag, False) for tag in rejected]
-        frames += [_frames.ack_frame(self.number, tag, multiple) for tag, multiple in acknowledged]
+        frames += [_frames.ack_frame(self.number, tag, multiple) for tag, multiple in acks]
         frames.append(marshal(commands.Tx.Commit(), self.number))
         if park:
             frames.append(marshal(commands.Basic.Ack(0, multiple=True), self.number))
-        await self._call("acknowledging", self._settle_with_answers(b"".join(frames), answers=2))
+        await self._call("acknowledging", self._settle_and_await_replies(b"".join(frames), reply_count=2))
 
-    async def _settle_with_answers(self, frames: bytes, answers: int) -> None:
+    async def _settle_and_await_replies(self, frames: bytes, reply_count: int) -> None:
+        """Send `frames`, and wait for the replies to the synchronous methods among them."""
         library = self.library
         async with library.lock:
             if not self._settle(frames):
                 raise ConnectionError("the channel was closed")
-            for _ in range(answers):
+            for _ in range(reply_count):
                 if library.is_closed:  # before aiormq 7, a task that begins after the close would never end
                     raise ConnectionError("the channel was closed")
                 await library.create_task(library.rpc_frames.get())  # a task of aiormq, which ends with the channel
@@ -226,124 +234,128 @@ class BaseChannel(ABC):
         properties: Properties,
         body: bytes,
         receipts: Receipts,
-        place: int = 0,
+        index: int = 0,
         *,
         mandatory: bool = True,
     ) -> int:
-        self._check_publish()
-        if receipts.answers[place] is not OPEN:
-            raise ValueError(f"place {place} of the receipts has its answer already")
-        sequence = self._sequence + 1
+        self._check_can_publish()
+        if receipts.results[index] is not OPEN:
+            raise ValueError(f"place {index} of the receipts has its answer already")
+        sequence = self._last_sequence + 1
         # Only mandatory messages can be returned.
         encoded = _content.encode(properties, sequence if mandatory else None)
         data = _frames.publish_frames(self.number, exchange, routing_key, encoded, body, self._frame_max, mandatory)
-        self._publish(sequence, data, receipts, place, len(body))
+        self._publish(sequence, data, receipts, index, len(body))
         return sequence
 
     def publish_plain(
-        self, exchange: str, routing_key: str, identity: str, stamp: int, body: bytes, receipts: Receipts
+        self, exchange: str, routing_key: str, message_id: str, timestamp: int, body: bytes, receipts: Receipts
     ) -> int:
-        if self.closed is not None or not self._confirms:
-            self._check_publish()
-        sequence = self._sequence + 1
+        if self.closed is not None or not self._has_confirms:
+            self._check_can_publish()
+        sequence = self._last_sequence + 1
         frames = _frames.plain_frames(
-            self.number, exchange, routing_key, identity, stamp, sequence, body, self._frame_max
+            self.number, exchange, routing_key, message_id, timestamp, sequence, body, self._frame_max
         )
         self._publish(sequence, frames, receipts, 0, len(body))
         return sequence
 
-    def _check_publish(self) -> None:
+    def _check_can_publish(self) -> None:
         if self.closed is not None:
             raise ChannelGone(self.closed, "publishing")
-        if not self._confirms:
+        if not self._has_confirms:
             raise RuntimeError("publishing needs a channel that was opened with confirms=True")
 
-    def _publish(self, sequence: int, frames: bytes, receipts: Receipts, place: int, size: int) -> None:
-        self._sequence = sequence
-        self._pending[sequence] = (receipts, place, size)
+    def _publish(self, sequence: int, frames: bytes, receipts: Receipts, index: int, size: int) -> None:
+        """Record a publish as unconfirmed, and send its frames. `size` is that of the body."""
+        self._last_sequence = sequence
+        self._pending[sequence] = (receipts, index, size)
         self.unconfirmed_bytes += size
         self.counters.publishes += 1
         self._send(frames)
 
-    def let_go(self) -> int:
-        for sequence in (gone := [n for n, (to, place, _) in self._pending.items() if to.answers[place] is not OPEN]):
+    def forget_abandoned(self) -> int:
+        for sequence in (
+            abandoned := [n for n, (receipts, index, _) in self._pending.items() if receipts.results[index] is not OPEN]
+        ):
             self.unconfirmed_bytes -= self._pending.pop(sequence)[2]
-        return len(gone)
+        return len(abandoned)
 
-    def _was_returned(self, returned: Returned, sequence: int | None) -> None:
-        """The confirm of a returned message comes after the return, and sets its answer."""
+    def _on_return(self, returned: Returned, sequence: int | None) -> None:
+        """Record that the server has returned a message. Its confirm comes afterwards, and sets the result."""
         self.counters.returns += 1
         if sequence in self._pending:
             self._returned[sequence] = returned
 
-    def _confirmed(self, tag: int, multiple: bool, ok: bool) -> None:
+    def _on_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        """Set the results of the publishes that a Basic.Ack or Basic.Nack of the server covers."""
         self.counters.confirms += 1
         pending = self._pending
         if not multiple:
-            self._answer(tag, ok)
+            self._resolve_publish(tag, is_ack)
             return
         tags = []
         for sequence in pending:
             if sequence > tag > 0:  # 0 means all of them
                 break
             tags.append(sequence)
-        if self._returned or not ok:
+        if self._returned or not is_ack:
             for sequence in tags:
-                self._answer(sequence, ok)
+                self._resolve_publish(sequence, is_ack)
             return
-        for sequence in tags:  # like `_answer`
-            receipts, place, size = pending.pop(sequence)
+        for sequence in tags:  # `_resolve_publish`, inlined for the usual case
+            receipts, index, size = pending.pop(sequence)
             self.unconfirmed_bytes -= size
-            receipts.answer(place, None)
+            receipts.set_result(index, None)
 
-    def _answer(self, sequence: int, ok: bool) -> None:
-        found = self._pending.pop(sequence, None)
-        if found is None:
+    def _resolve_publish(self, sequence: int, is_ack: bool) -> None:
+        entry = self._pending.pop(sequence, None)
+        if entry is None:
             return
-        receipts, place, size = found
+        receipts, index, size = entry
         self.unconfirmed_bytes -= size
         returned = self._returned.pop(sequence, None) if self._returned else None
-        receipts.answer(place, (returned if ok else NACKED))
+        receipts.set_result(index, (returned if is_ack else NACKED))
 
     # Closing
 
-    def _ended(self, closed: Closed) -> None:
+    def _mark_closed(self, closed: CloseReason) -> None:
         """Mark the channel as closed. The order is described at the top of the `channel` module."""
         if self.closed is not None:
             return
         self.closed = closed
-        self._when_closed.set_result(None)
+        self._closed_future.set_result(None)
         pending = self._pending
         self._pending = {}
         self._returned.clear()
         self.unconfirmed_bytes = 0
-        for receipts, place, _ in pending.values():
-            receipts.answer(place, closed)
-        told(self.on_closed, closed)
+        for receipts, index, _ in pending.values():
+            receipts.set_result(index, closed)
+        call_listener(self.on_closed, closed)
 
     async def flush(self) -> None:
         if self.closed is None:
-            await self._flushed()
+            await self._flush_now()
 
     async def close(self) -> None:
-        if self._closing is None:
-            self._closing = self.tasks.spawn("closing a channel", self._close())
-        await asyncio.wait({self._closing})
+        if self._close_task is None:
+            self._close_task = self.tasks.spawn("closing a channel", self._close())
+        await asyncio.wait({self._close_task})
 
     async def _close(self) -> None:
         try:
-            async with asyncio.timeout(_CLOSE_TIMEOUT):
+            async with asyncio.timeout(_CLOSE_TIMEOUT_SECONDS):
                 if self.closed is None:
-                    await self._flushed()
-                recent = self._settled_at + _LINGER - self._loop.time()
-                if self.closed is None and recent > 0:
-                    await asyncio.wait({self._when_closed}, timeout=recent)
+                    await self._flush_now()
+                linger = self._settled_at + _CLOSE_LINGER_SECONDS - self._loop.time()
+                if self.closed is None and linger > 0:
+                    await asyncio.wait({self._closed_future}, timeout=linger)
                 if self.closed is None:
-                    await finished(self.library.close(), self.tasks)
+                    await run_shielded(self.library.close(), self.tasks)
         except DRIVER_ERRORS as error:
             log.debug("closing %r: %r", self, error)
-        self._ended(Closed("local"))
+        self._mark_closed(CloseReason("local"))
 
 
-async def _not_called(message: object) -> None:
+async def _unused_callback(message: object) -> None:
     """aiormq requires a callback per consumer. It is never called."""

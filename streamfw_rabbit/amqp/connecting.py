@@ -16,17 +16,17 @@ from yarl import URL
 from streamfw.brokerkit.secrets import Secret, certificate_alert
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, Closed, closing_error, translated
+from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, CloseReason, error_for_close, translate_error
 
 from .connection import ServerConnection
 from .fast_channel import FastConnection, FastSocketFactory
 from .library_channel import LibraryConnection
-from .pamqp_3 import mend_pamqp
+from .pamqp_3 import patch_pamqp
 from .quiet_connection import QuietConnection
-from .renewal import keep_renewing
+from .renewal import keep_secret_fresh
 from .transport import SocketFactory
 
-mend_pamqp()
+patch_pamqp()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -39,7 +39,7 @@ class ConnectionOptions:
     - `auth`: with ``external``, the client's certificate names the user.
     - `name`: the connection's name in the server's management.
     - `heartbeat`: seconds, 0 for none. `timeout`: seconds to open a connection or a channel.
-    - `backoff`: the shortest and the longest pause between attempts, in seconds.
+    - `backoff`: the shortest and the longest delay between attempts, in seconds.
     - `transport`: ``fast`` or ``aiormq``. ``auto`` uses the fast one unless it fails.
     """
 
@@ -67,77 +67,85 @@ class ConnectionOptions:
     def url(self, host: str, port: int, password: str) -> URL:
         """The URL for aiormq. It contains the password, so never show it."""
         login = f"{quote(self.user, safe='')}:{quote(password, safe='')}"
-        place = f"[{host}]" if ":" in host else host
+        url_host = f"[{host}]" if ":" in host else host
         scheme = "amqps" if self.tls is not None else "amqp"
         options = f"heartbeat={self.heartbeat}&auth={self.auth}"
-        return URL(f"{scheme}://{login}@{place}:{port}/{quote(self.vhost, safe='')}?{options}", encoded=True)
+        return URL(f"{scheme}://{login}@{url_host}:{port}/{quote(self.vhost, safe='')}?{options}", encoded=True)
 
 
 async def connect(
-    options: ConnectionOptions, where: tuple[str, int], number: int, fast: bool, owner: Supervisor
+    options: ConnectionOptions, host_and_port: tuple[str, int], number: int, fast: bool, owner: Supervisor
 ) -> ServerConnection:
-    """Connect to one host. A secret that changes is renewed until the connection ends. Raises a `BrokerError`."""
+    """Connect to one host. Raises a `BrokerError`.
+
+    `number` counts the caller's connections, and `fast` chooses the transport. A secret that changes is renewed until
+    the connection ends.
+    """
     password = await options.current_password()
     tls = options.current_tls()
-    host, port = where
-    place = f"{host}:{port}"
+    host, port = host_and_port
+    address = f"{host}:{port}"
     factory = FastSocketFactory() if fast else SocketFactory()
     # Keep aiormq's own properties. If "capabilities" were replaced, the server would not announce blocked connections
     # and ended consumers.
-    named: dict[str, Any] = {"connection_name": options.name, "product": "streamfw"}
+    client_properties: dict[str, Any] = {"connection_name": options.name, "product": "streamfw"}
     library = QuietConnection(options.url(host, port, password), transport_factory=factory)
     library.owner = owner
-    kind = FastConnection if fast else LibraryConnection
+    connection_type = FastConnection if fast else LibraryConnection
     try:
         async with asyncio.timeout(options.timeout):
-            await _open(factory, host, port, tls)
-            await library.connect(named)
-        connection = kind(library, factory, number=number, where=place, heartbeat=options.heartbeat, owner=owner)
+            await _open_socket(factory, host, port, tls)
+            await library.connect(client_properties)
+        connection = connection_type(
+            library, factory, number=number, where=address, heartbeat=options.heartbeat, owner=owner
+        )
     except BaseException as error:
-        await _give_up(library, factory, owner)
+        await _close_failed_attempt(library, factory, owner)
         if isinstance(error, BrokerError):
             raise
         if isinstance(error, TimeoutError):
-            raise BrokerUnavailable(f"{place} did not answer within {options.timeout:g} s") from error
+            raise BrokerUnavailable(f"{address} did not answer within {options.timeout:g} s") from error
         if isinstance(error, DRIVER_ERRORS):
-            raise _handshake_error(error, factory, place) from error
+            raise _handshake_error(error, factory, address) from error
         raise
     if isinstance(options.password, Secret):
-        keep_renewing(connection, options.password, password, options.password_refresh)
+        keep_secret_fresh(connection, options.password, password, options.password_refresh)
     return connection
 
 
-async def _give_up(library: aiormq.Connection, factory: SocketFactory, owner: Supervisor) -> None:
+async def _close_failed_attempt(library: aiormq.Connection, factory: SocketFactory, owner: Supervisor) -> None:
     """Close what a failed attempt has opened."""
     if factory.protocol is not None:
         factory.protocol.abort()
     await asyncio.wait({owner.call("closing a failed connection", library.close())}, timeout=1.0)
 
 
-async def _open(factory: SocketFactory, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+async def _open_socket(factory: SocketFactory, host: str, port: int, tls: ssl.SSLContext | None) -> None:
     doing = f"connecting to {host}:{port}"
     try:
         await factory.open(host, port, tls)
     except ssl.SSLCertVerificationError as error:
         raise BrokerRefused(f"{doing}: its certificate does not verify: {error.verify_message}") from error
     except OSError as error:
-        raise _bad_certificate(error, doing) or BrokerUnavailable(f"{doing}: {error.strerror or error}") from error
+        raise _certificate_refusal(error, doing) or BrokerUnavailable(f"{doing}: {error.strerror or error}") from error
 
 
-def _bad_certificate(error: Exception | None, doing: str) -> AccessRefused | None:
+def _certificate_refusal(error: Exception | None, doing: str) -> AccessRefused | None:
+    """Return a refusal if `error` is a TLS alert about the client's certificate."""
     alert = certificate_alert(error)
     return AccessRefused(f"{doing}: {alert}; check cert= and key=") if alert else None
 
 
-def _handshake_error(error: BaseException, factory: SocketFactory, place: str) -> BrokerError:
-    doing = f"connecting to {place}"
-    if factory.protocol is not None and (refusal := _bad_certificate(factory.protocol.error, doing)):
+def _handshake_error(error: BaseException, factory: SocketFactory, address: str) -> BrokerError:
+    """Return the error for a failed handshake. A reason that the server has sent is preferred to aiormq's exception."""
+    doing = f"connecting to {address}"
+    if factory.protocol is not None and (refusal := _certificate_refusal(factory.protocol.error, doing)):
         return refusal
-    told_by_server = factory.protocol.refusal if factory.protocol is not None else None
-    if told_by_server is not None:
-        return closing_error(Closed("connection", *told_by_server), doing)
+    server_refusal = factory.protocol.refusal if factory.protocol is not None else None
+    if server_refusal is not None:
+        return error_for_close(CloseReason("connection", *server_refusal), doing)
     if isinstance(error, AuthenticationError):
         return AccessRefused(f"{doing}: the server does not offer this way to authenticate")
     if isinstance(error, IncompatibleProtocolError):
         return BrokerRefused(f"{doing}: the server does not speak AMQP 0-9-1")
-    return translated(error, doing)
+    return translate_error(error, doing)

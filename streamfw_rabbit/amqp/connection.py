@@ -1,7 +1,7 @@
-"""One connection to a server, from its handshake to its end. `supervisor` replaces it after that.
+"""One connection to a server, from its handshake to its end. A `ConnectionSupervisor` replaces it after that.
 
 `library_channel.LibraryConnection` and `fast_channel.FastConnection` differ in how they read frames, and in their
-channels.
+channels. *The library* is aiormq.
 """
 
 from __future__ import annotations
@@ -19,67 +19,74 @@ from aiormq.abc import ChannelFrame
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
-from streamfw_rabbit.errors import DRIVER_ERRORS, LIBRARY_ERRORS, ChannelGone, Closed, closing_error, reason
+from streamfw_rabbit.errors import (
+    DRIVER_ERRORS,
+    LIBRARY_ERRORS,
+    ChannelGone,
+    CloseReason,
+    close_reason_of,
+    error_for_close,
+)
 
 from . import frame_parser as _wire
 from .channel import Transport
-from .channel_base import BaseChannel, finished, told
+from .channel_base import BaseChannel, call_listener, run_shielded
 from .declaring_channel import DeclaringChannel
 from .transport import SocketFactory
 
 log = logging.getLogger("streamfw.rabbit")
-_L = TypeVar("_L", bound=aiormq.Channel)
+_ChannelT = TypeVar("_ChannelT", bound=aiormq.Channel)
 
-_CLOSE_TIMEOUT: Final = 5.0
-_CROWDED: Final = 10.0  # seconds to wait for a free channel number
-_PACE: Final = 0.005  # seconds between two searches for one
+_CLOSE_TIMEOUT_SECONDS: Final = 5.0
+_FREE_NUMBER_TIMEOUT_SECONDS: Final = 10.0  # how long to wait for a free channel number
+_FREE_NUMBER_POLL_SECONDS: Final = 0.005  # between two searches for a free channel number
 
 
 class WriteQueue:
     """Replaces the `write_queue` of an aiormq channel, to see in which order frames are written.
 
     aiormq may close a channel by itself and show it only later. A frame of ours behind a Channel.Close or CloseOk is an
-    error of the whole *connection* (504). So `closing` is called when such a frame is queued. aiormq also drops a
+    error of the whole *connection* (504). So `on_close` is called when such a frame is queued. aiormq also drops a
     CloseOk if the queue of 10 is full, and then the next channel with that number fails with a connection error. Here
     the CloseOk waits.
     """
 
     def __init__(
-        self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor, closing: Callable[[], None] | None = None
+        self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor, on_close: Callable[[], None] | None = None
     ) -> None:
         self._queue = queue
         self._tasks = tasks
-        self._closing = closing
-        self._late: asyncio.Task[None] | None = None
+        self._on_close = on_close
+        self._pending_close_ok: asyncio.Task[None] | None = None
 
     @property
-    def is_late(self) -> bool:
+    def has_pending_close_ok(self) -> bool:
         """Whether a CloseOk still waits."""
-        return self._late is not None and not self._late.done()
+        return self._pending_close_ok is not None and not self._pending_close_ok.done()
 
     async def put(self, frame: ChannelFrame) -> None:
-        self._look(frame)
+        self._inspect_frame(frame)
         await self._queue.put(frame)
 
     def put_nowait(self, frame: ChannelFrame) -> None:
-        if self._look(frame) and self._queue.full():
-            self._late = self._tasks.spawn("confirming a close", self._queue.put(frame))
+        if self._inspect_frame(frame) and self._queue.full():
+            self._pending_close_ok = self._tasks.spawn("confirming a close", self._queue.put(frame))
         else:
             self._queue.put_nowait(frame)
 
-    def _look(self, frame: ChannelFrame) -> bool:
-        """Return whether the entry is a CloseOk."""
-        method = frame.payload[7:11]
-        if method in (_wire.CHANNEL_CLOSE, _wire.CHANNEL_CLOSE_OK) and self._closing is not None:
-            self._closing()
+    def _inspect_frame(self, frame: ChannelFrame) -> bool:
+        """Call `on_close` if the frame closes the channel. Return whether it is a CloseOk."""
+        method = frame.payload[7:11]  # the class id and method id, after the 7 bytes of the frame's header
+        if method in (_wire.CHANNEL_CLOSE, _wire.CHANNEL_CLOSE_OK) and self._on_close is not None:
+            self._on_close()
         return method == _wire.CHANNEL_CLOSE_OK
 
 
 class ServerConnection(ABC):
     """One connection. `ended` resolves when it ends, and `closed` says why.
 
-    - `number`: 1 for the first connection of its `ConnectionSupervisor`. `where`: the server's host and port.
-    - `server_version`: for example ``(3, 10, 8)``. Empty if the server does not tell it, or is not RabbitMQ.
+    - `number`: 1 for the first connection of its `ConnectionSupervisor`. `address`: the server's host and port.
+    - `server_version`: for example ``(3, 10, 8)``. Empty if the server does not report it, or is not RabbitMQ.
     - `blocked_since`: when the server stopped accepting publishes (loop time). None: it accepts them. The server only
       announces this after the connection has published something.
     """
@@ -101,39 +108,40 @@ class ServerConnection(ABC):
         assert protocol is not None
         assert writer is not None
         self.number = number
-        self.where = where
-        self.closed: Closed | None = None
+        self.address = where
+        self.closed: CloseReason | None = None  # why the connection ended
         self.on_blocked: Callable[[bool, str], None] | None = None
-        """Called with whether, and why, when it changes."""
-        self.damaged = False
-        """It ended because what came could not be read."""
+        """Called when the server blocks or unblocks publishers, with whether it blocks them, and why."""
+        self.was_unreadable = False
+        """The connection ended because received data could not be parsed."""
         self.blocked_since: float | None = None
-        self.blocked_text = ""
+        self.blocked_reason = ""  # as the server gave it
         self.library = connection
         self.writer = writer
-        self.channels: dict[int, BaseChannel] = {}
+        self.channels: dict[int, BaseChannel] = {}  # by channel number
         tune = connection.connection_tune
         self.frame_max = tune.frame_max or 131072  # 0: no limit
         self.channel_max = tune.channel_max or 65535
         properties = connection.server_properties or {}
         is_rabbit = "rabbitmq" in str(properties.get("product") or "RabbitMQ").lower()
-        self.server_version = _version(properties.get("version")) if is_rabbit else ()
+        self.server_version = _parse_version(properties.get("version")) if is_rabbit else ()
         self._protocol = protocol
-        protocol.greeting = False
-        self._last_number = 0
-        self._last_users: WeakValueDictionary[int, aiormq.Channel] = WeakValueDictionary()  # by number
-        self._numbering = asyncio.Lock()
+        protocol.is_in_handshake = False
+        self._last_number = 0  # the channel number that was tried last
+        # The latest channel of each number.
+        self._latest_channels: WeakValueDictionary[int, aiormq.Channel] = WeakValueDictionary()
+        self._number_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
-        self.ended: asyncio.Future[Closed] = self._loop.create_future()
+        self.ended: asyncio.Future[CloseReason] = self._loop.create_future()
         self.tasks = Supervisor(owner)
         self._calls = self.tasks.child()  # `close` waits for these
         self._heartbeat = heartbeat
-        self._looks_at = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-        self._watch()
+        self._next_check_at = 0.0  # loop time at which `_check_heartbeat` is due; 0 before its first run
+        self._timer: asyncio.TimerHandle | None = None  # calls `_check_heartbeat`
+        self._check_heartbeat()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.number} to {self.where}{f' ({self.closed})' if self.closed else ''}>"
+        return f"<{type(self).__name__} {self.number} to {self.address}{f' ({self.closed})' if self.closed else ''}>"
 
     # Channels
 
@@ -142,11 +150,14 @@ class ServerConnection(ABC):
         """Register a channel with that number. It is not open yet."""
 
     def is_free(self, number: int) -> bool:
-        """aiormq forgets a channel that the server closes before it has answered, so that is checked too."""
+        """Return whether a channel number can be used again.
+
+        aiormq forgets a channel that the server closes before it has sent the CloseOk, so that is checked too.
+        """
         if number in self.library.channels:
             return False
-        last = self._last_users.get(number)
-        return last is None or (last.is_closed and not cast("WriteQueue", last.write_queue).is_late)
+        last = self._latest_channels.get(number)
+        return last is None or (last.is_closed and not cast("WriteQueue", last.write_queue).has_pending_close_ok)
 
     async def channel(self, *, confirms: bool = False, timeout: float = 10.0) -> BaseChannel:
         """Open a new channel. With `confirms`, it can be used for publishing.
@@ -154,7 +165,7 @@ class ServerConnection(ABC):
         Raises `BrokerUnavailable` if that takes longer than `timeout` seconds. Opening hangs while the server blocks
         publishers on this connection.
         """
-        channel = self.make_channel(await self._free_number("opening a channel"), confirms)
+        channel = self.make_channel(await self._wait_for_free_number("opening a channel"), confirms)
         self.channels[channel.number] = channel
         opening = self.tasks.call("opening a channel", channel.open())
         try:
@@ -162,78 +173,83 @@ class ServerConnection(ABC):
                 await asyncio.shield(opening)
         except (asyncio.CancelledError, TimeoutError) as error:
             # Close the channel once it is open. Interrupting the call would be an error.
-            self._calls.spawn("closing a channel", self._abandoned(opening, channel))
+            self._calls.spawn("closing a channel", self._close_when_open(opening, channel))
             if isinstance(error, asyncio.CancelledError):
                 raise
-            raise BrokerUnavailable(f"{self.where} did not open a channel within {timeout:g} s") from None
+            raise BrokerUnavailable(f"{self.address} did not open a channel within {timeout:g} s") from None
         return channel
 
-    async def _abandoned(self, opening: asyncio.Task[None], channel: BaseChannel) -> None:
+    async def _close_when_open(self, opening: asyncio.Task[None], channel: BaseChannel) -> None:
         await asyncio.wait({opening})
         if not opening.cancelled() and opening.exception() is None:
             await channel.close()
 
     @asynccontextmanager
     async def declarations(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
-        """A channel of aiormq for declarations. It is closed afterwards, because a refusal closes it anyway. Refusals
-        are raised as described in `errors`."""
-        number = await self._free_number(doing)
-        channel = self._known(DeclaringChannel(self.library, number, publisher_confirms=False, owner=self.tasks))
+        """Yield a channel of aiormq for declarations. It is closed afterwards, because a refusal closes it anyway.
+
+        Refusals are raised as described in `errors`. `doing` names the purpose in their text.
+        """
+        number = await self._wait_for_free_number(doing)
+        channel = self._register(DeclaringChannel(self.library, number, publisher_confirms=False, owner=self.tasks))
         try:
             await channel.open()
             yield channel
         except LIBRARY_ERRORS as error:
-            raise closing_error(self.closed or reason(error), doing) from error
+            raise error_for_close(self.closed or close_reason_of(error), doing) from error
         except (*DRIVER_ERRORS, asyncio.CancelledError) as error:
             # Either the caller was cancelled, or aiormq cancelled the call because its connection ended.
-            if _is_cancelled() or not channel.is_closed:
+            if _is_task_cancelling() or not channel.is_closed:
                 raise
-            raise ChannelGone(self.closed or Closed("lost"), doing) from error
+            raise ChannelGone(self.closed or CloseReason("lost"), doing) from error
         finally:
-            self._calls.spawn("closing a channel", self._thrown_away(channel))
+            self._calls.spawn("closing a channel", self._close_declaring_channel(channel))
 
-    async def _thrown_away(self, channel: aiormq.Channel) -> None:
+    async def _close_declaring_channel(self, channel: aiormq.Channel) -> None:
         try:
-            await finished(channel.close(), self._calls)
+            await run_shielded(channel.close(), self._calls)
         except DRIVER_ERRORS as error:
             log.debug("closing a channel for declarations on %r: %r", self, error)
 
-    def library_channel(self, number: int, confirms: bool = False) -> aiormq.Channel:
+    def new_library_channel(self, number: int, confirms: bool = False) -> aiormq.Channel:
         """Return a new channel of aiormq. We choose its number, because aiormq may choose one whose close has not
         reached the server."""
-        return self._known(aiormq.Channel(self.library, number, publisher_confirms=confirms))
+        return self._register(aiormq.Channel(self.library, number, publisher_confirms=confirms))
 
-    def _known(self, channel: _L) -> _L:
+    def _register(self, channel: _ChannelT) -> _ChannelT:
         """Register the channel with aiormq's connection."""
         channel.write_queue = cast("asyncio.Queue[ChannelFrame]", WriteQueue(self.library.write_queue, self.tasks))
         self.library.channels[channel.number] = channel
-        self._last_users[channel.number] = channel
+        self._latest_channels[channel.number] = channel
         return channel
 
-    async def _free_number(self, doing: str) -> int:
-        """Return the number for a new channel. Use it before the next await. If all are in use, callers wait in turn,
-        because most channels are closed soon. Raises `BrokerUnavailable`."""
-        end = self._loop.time() + _CROWDED
-        async with self._numbering:
+    async def _wait_for_free_number(self, doing: str) -> int:
+        """Return the number for a new channel.
+
+        Use it before the next await. If all are in use, callers wait in order, because most channels are closed soon.
+        Raises `BrokerUnavailable`.
+        """
+        deadline = self._loop.time() + _FREE_NUMBER_TIMEOUT_SECONDS
+        async with self._number_lock:
             while self.closed is None:
-                if (number := self._next_number()) is not None:
+                if (number := self._find_free_number()) is not None:
                     return number
-                if self._loop.time() >= end:
+                if self._loop.time() >= deadline:
                     raise BrokerUnavailable(
-                        f"{doing}: all {self.channel_max} channels of the connection to {self.where} are in use; "
+                        f"{doing}: all {self.channel_max} channels of the connection to {self.address} are in use; "
                         "raise channel_max in rabbitmq.conf"
                     )
-                await asyncio.sleep(_PACE)
+                await asyncio.sleep(_FREE_NUMBER_POLL_SECONDS)
             raise ChannelGone(self.closed, doing)
 
-    def _next_number(self) -> int | None:
+    def _find_free_number(self) -> int | None:
         for _ in range(self.channel_max):
             self._last_number = self._last_number % self.channel_max + 1
             if self.is_free(self._last_number):
                 return self._last_number
         return None
 
-    def forget(self, number: int, channel: BaseChannel) -> None:
+    def forget_channel(self, number: int, channel: BaseChannel) -> None:
         if self.channels.get(number) is channel:
             del self.channels[number]
 
@@ -243,23 +259,26 @@ class ServerConnection(ABC):
         if blocked == (self.blocked_since is not None):
             return
         self.blocked_since = self._loop.time() if blocked else None
-        self.blocked_text = text if blocked else ""
-        told(self.on_blocked, blocked, text)
+        self.blocked_reason = text if blocked else ""
+        call_listener(self.on_blocked, blocked, text)
 
     # Heartbeats
 
-    def _watch(self) -> None:
-        """End the connection if the server has sent nothing for twice the heartbeat interval. aiormq would wait three
-        times as long."""
+    def _check_heartbeat(self) -> None:
+        """End the connection if the server has sent nothing for twice the heartbeat interval, and schedule the next
+        check.
+
+        aiormq would wait three times as long. Shortly before the limit, the channels' `on_silence` is called.
+        """
         now = self._loop.time()
-        lag = now - self._looks_at if self._looks_at else 0.0
+        lag = now - self._next_check_at if self._next_check_at else 0.0
         if self.closed is not None:
             return
-        self.look()
-        silent = now - self._protocol.last_data
+        self.poll_library()
+        silent_seconds = now - self._protocol.last_data_at
         # If our own event loop was blocked, received data may still be unread.
-        if self._heartbeat and lag < 1.0 and silent > 2 * self._heartbeat:
-            self.lost(f"no sign of the server for {silent:.0f} s")
+        if self._heartbeat and lag < 1.0 and silent_seconds > 2 * self._heartbeat:
+            self.mark_lost(f"no sign of the server for {silent_seconds:.0f} s")
             self._protocol.abort()
             return
         if self._heartbeat and lag > self._heartbeat:
@@ -268,24 +287,24 @@ class ServerConnection(ABC):
                 lag,
                 2 * self._heartbeat,
             )
-        pause = min(1.0, self._heartbeat / 4 or 1.0)
+        interval = min(1.0, self._heartbeat / 4 or 1.0)
         # The server waits for at least two intervals, and our last heartbeat may be half an interval older than its.
-        if self._heartbeat and lag < pause and silent > 1.5 * self._heartbeat - pause:
+        if self._heartbeat and lag < interval and silent_seconds > 1.5 * self._heartbeat - interval:
             for channel in list(self.channels.values()):
-                told(channel.on_silence)
-        self._looks_at = now + pause
-        self._timer = self._loop.call_later(pause, self._watch)
+                call_listener(channel.on_silence)
+        self._next_check_at = now + interval
+        self._timer = self._loop.call_later(interval, self._check_heartbeat)
 
     @abstractmethod
-    def look(self) -> None:
-        """Called about once a second."""
+    def poll_library(self) -> None:
+        """Check aiormq for changes that it does not report by itself. Called about once a second."""
 
     # Closing
 
-    def lost(self, text: str) -> None:
-        self.end(Closed("lost", 0, text))
+    def mark_lost(self, text: str) -> None:
+        self.mark_closed(CloseReason("lost", 0, text))
 
-    def end(self, closed: Closed) -> None:
+    def mark_closed(self, closed: CloseReason) -> None:
         """Mark the connection and its channels as closed."""
         if self.closed is not None:
             return
@@ -294,7 +313,7 @@ class ServerConnection(ABC):
         if self._timer is not None:
             self._timer.cancel()
         for channel in list(self.channels.values()):
-            channel._ended(closed)
+            channel._mark_closed(closed)
         self.channels.clear()
         self.set_blocked(False, "the connection ended")
         self.ended.set_result(closed)
@@ -303,29 +322,30 @@ class ServerConnection(ABC):
         """Close the channels, then the connection. Never raises, and takes a few seconds at most."""
         # While the server blocks publishers, it reads nothing from this connection, so closing channels is useless.
         if self.closed is None and self.blocked_since is None:
-            channels = [
+            close_tasks = [
                 self.tasks.call("closing a channel", channel.close()) for channel in list(self.channels.values())
             ]
-            if channels:
-                await asyncio.wait(channels)
-        self.end(Closed("local"))
+            if close_tasks:
+                await asyncio.wait(close_tasks)
+        self.mark_closed(CloseReason("local"))
         closing = self.tasks.spawn("closing a connection", self._close_library())
         await asyncio.wait({closing})
 
     async def _close_library(self) -> None:
         try:
-            await asyncio.wait_for(finished(self.library.close(), self._calls), _CLOSE_TIMEOUT)
+            await asyncio.wait_for(run_shielded(self.library.close(), self._calls), _CLOSE_TIMEOUT_SECONDS)
         except DRIVER_ERRORS as error:
             log.debug("closing %r: %r", self, error)
         self._protocol.abort()
-        await self._calls.wait(_CLOSE_TIMEOUT)
+        await self._calls.wait(_CLOSE_TIMEOUT_SECONDS)
 
 
-def _is_cancelled() -> bool:
+def _is_task_cancelling() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
-def _version(text: object) -> tuple[int, ...]:
+def _parse_version(text: object) -> tuple[int, ...]:
+    """Return the numbers of a version such as ``"4.1.0-rc.1"``, without its suffix. Empty if `text` is no string."""
     parts = text.split("-")[0].split("+")[0].split(".") if isinstance(text, str) else []
     return tuple(int(part) for part in parts if part.isdigit())

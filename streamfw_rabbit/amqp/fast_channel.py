@@ -2,8 +2,9 @@
 
 Theory of operation
     aiormq accepts a custom socket (`TransportFactory`). `_FastProtocol` is its protocol. Each read goes through
-    `frame_parser.Parser`, which takes out the deliveries, returns and confirms of our channels. All other frames go to
-    aiormq's reader. Settlements and publishes are written directly to the socket, once per iteration of the event loop.
+    `frame_parser.FrameParser`, which takes out the deliveries, returns and confirms of our channels. All other frames
+    go to aiormq's reader. Settlements and publishes are written directly to the socket, once per iteration of the event
+    loop.
 
     Sharing a socket with aiormq has three consequences:
 
@@ -12,8 +13,8 @@ Theory of operation
     - A frame of ours behind a Channel.Close or CloseOk is an error of the whole *connection* (504). aiormq closes
       channels by itself and shows that late. So `_FastWriter` reads what aiormq writes, and ends the channel at that
       point of the stream. Our buffered frames are sent before anything that aiormq writes.
-    - A channel's `Sink` exists from before its Channel.Open until its CloseOk. After that, the number can be used
-      again.
+    - A channel's `ChannelSink` exists from before its Channel.Open until its CloseOk. After that, the number can be
+      used again.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from typing import Any, ClassVar, Final
 
 import aiormq
 
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 
 from . import frame_parser as _wire
 from .channel import RawDelivery, Transport
-from .channel_base import BaseChannel, told
+from .channel_base import BaseChannel, call_listener
 from .connection import ServerConnection
 from .transport import SocketFactory, SocketProtocol
 
-_HEARTBEAT_EVERY: Final = 1.0
+_FAKE_HEARTBEAT_SECONDS: Final = 1.0
 
 
 def is_available() -> bool:
@@ -41,41 +42,41 @@ def is_available() -> bool:
 
 
 class _FastProtocol(SocketProtocol):
-    """The reading half. `fast` is set after the handshake. Until then, aiormq gets all data."""
+    """The reading half. `connection` is set after the handshake. Until then, aiormq gets all data."""
 
     def __init__(self, reader: asyncio.StreamReader, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(reader, loop)
-        self.fast: FastConnection | None = None
-        self.parser = _wire.Parser(self._saw)
-        self._fed_at = self.last_data
-        self.heartbeats = 0
-        """How many were put in for the library."""
+        self.connection: FastConnection | None = None
+        self.parser = _wire.FrameParser(self._on_control_frame)
+        self._fed_at = self.last_data_at  # when aiormq last got data
+        self.fake_heartbeats = 0
+        """How many heartbeat frames were inserted for aiormq."""
 
-    def _saw(self, frame: _wire.Watched) -> None:
-        if self.fast is not None:
-            self.fast.saw(frame)
+    def _on_control_frame(self, frame: _wire.ControlFrame) -> None:
+        if self.connection is not None:
+            self.connection.on_control_frame(frame)
 
-    def received(self, data: bytes) -> None:
+    def feed_reader(self, data: bytes) -> None:
         parser = self.parser
-        if others := parser.feed(data):
-            self._fed_at = self.last_data
-            self.reader.feed_data(others)
-        elif self.last_data - self._fed_at > _HEARTBEAT_EVERY and not (parser.damage or self.greeting):
-            self._fed_at = self.last_data
-            self.heartbeats += 1
-            self.reader.feed_data(_wire.HEARTBEAT)
-        if self.fast is not None:
-            self.fast.was_read(parser)
+        if library_frames := parser.feed(data):
+            self._fed_at = self.last_data_at
+            self.reader.feed_data(library_frames)
+        elif self.last_data_at - self._fed_at > _FAKE_HEARTBEAT_SECONDS and not (parser.damage or self.is_in_handshake):
+            self._fed_at = self.last_data_at
+            self.fake_heartbeats += 1
+            self.reader.feed_data(_wire.HEARTBEAT_FRAME)
+        if self.connection is not None:
+            self.connection.after_read(parser)
 
 
 class _FastWriter(asyncio.StreamWriter):
     """The writing half for aiormq. Each of its writes consists of whole frames."""
 
-    fast: FastConnection | None = None
+    connection: FastConnection | None = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self.fast is not None:
-            self.fast.library_writes(bytes(data))
+        if self.connection is not None:
+            self.connection.before_library_write(bytes(data))
         super().write(data)
 
 
@@ -92,12 +93,16 @@ class FastSocketFactory(SocketFactory):
 
 
 class FastChannel(BaseChannel):
+    """A `Channel` whose deliveries and confirms come from our own parser, and whose frames go directly to
+    the socket.
+    """
+
     transport: ClassVar[Transport] = "fast"
 
     def __init__(self, connection: FastConnection, number: int, confirms: bool) -> None:
-        super().__init__(connection, connection.library_channel(number, confirms), confirms)
+        super().__init__(connection, connection.new_library_channel(number, confirms), confirms)
         self._fast_connection = connection
-        self.sink = _wire.Sink(number, self._was_confirmed, self._was_returned)
+        self.sink = _wire.ChannelSink(number, self._on_sink_confirm, self._on_return)
 
     @property
     def inbox(self) -> list[RawDelivery]:
@@ -110,23 +115,25 @@ class FastChannel(BaseChannel):
         self.counters.deliveries += len(taken)
         return taken
 
-    def arrived(self) -> None:
+    def notify_delivery(self) -> None:
         if self.closed is None:
-            told(self.on_delivery)
+            call_listener(self.on_delivery)
 
-    def _was_confirmed(self, tag: int, multiple: bool, ok: bool) -> None:
-        self._confirmed(tag, multiple, ok)
-        if self.on_answers is not None:
-            self._fast_connection.answered.add(self)
+    def _on_sink_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        self._on_confirm(tag, multiple, is_ack)
+        if self.on_confirms is not None:
+            self._fast_connection.confirmed_channels.add(self)
 
     def _send(self, data: bytes) -> None:
         self._fast_connection.write(data, self)
 
-    async def _flushed(self) -> None:
+    async def _flush_now(self) -> None:
         await self._fast_connection.flush()
 
 
 class FastConnection(ServerConnection):
+    """A connection whose frequent frames bypass aiormq; see the top of the module."""
+
     transport: ClassVar[Transport] = "fast"
 
     def __init__(self, connection: aiormq.Connection, factory: SocketFactory, **options: Any) -> None:
@@ -135,17 +142,17 @@ class FastConnection(ServerConnection):
         writer = self.writer
         assert isinstance(protocol, _FastProtocol)
         assert isinstance(writer, _FastWriter)
-        self.answered: set[FastChannel] = set()
+        self.confirmed_channels: set[FastChannel] = set()
         """Channels that got confirms in this read."""
         self._parser = protocol.parser
         self._parser.frame_max = self.frame_max
-        self._out: list[bytes] = []
-        self._writing: set[BaseChannel] = set()
-        self._scheduled = False
-        protocol.on_lost = self.lost
-        protocol.fast = self
-        writer.fast = self
-        connection.closing.add_done_callback(self._library_closed)
+        self._write_buffer: list[bytes] = []  # frames for the next `_flush`
+        self._buffered_channels: set[BaseChannel] = set()  # the channels that have frames in the buffer
+        self._is_flush_scheduled = False
+        protocol.on_lost = self.mark_lost
+        protocol.connection = self
+        writer.connection = self
+        connection.closing.add_done_callback(self._on_library_closed)
 
     def make_channel(self, number: int, confirms: bool) -> FastChannel:
         channel = FastChannel(self, number, confirms)
@@ -157,83 +164,88 @@ class FastConnection(ServerConnection):
 
     # Reading
 
-    def was_read(self, parser: _wire.Parser) -> None:
-        """Called after a read was parsed."""
-        if parser.touched:
-            touched = parser.touched
-            parser.touched = []
-            for sink in touched:
+    def after_read(self, parser: _wire.FrameParser) -> None:
+        """Call the listeners of the channels that a read brought something for.
+
+        End the connection if parsing failed.
+        """
+        if parser.filled_sinks:
+            sinks = parser.filled_sinks
+            parser.filled_sinks = []
+            for sink in sinks:
                 channel = self.channels.get(sink.number)
                 if isinstance(channel, FastChannel):
-                    channel.arrived()
-        if self.answered:
-            answered = self.answered
-            self.answered = set()
-            for channel in answered:
-                told(channel.on_answers)
+                    channel.notify_delivery()
+        if self.confirmed_channels:
+            confirmed = self.confirmed_channels
+            self.confirmed_channels = set()
+            for channel in confirmed:
+                call_listener(channel.on_confirms)
         if parser.damage and self.closed is None:
-            self.damaged = True
-            self.end(Closed("lost", 0, f"the server's stream is damaged: {parser.damage}"))
+            self.was_unreadable = True
+            self.mark_closed(CloseReason("lost", 0, f"the server's stream is damaged: {parser.damage}"))
             self._protocol.abort()
 
-    def saw(self, frame: _wire.Watched) -> None:
+    def on_control_frame(self, frame: _wire.ControlFrame) -> None:
         """Handle a frame that also goes to aiormq."""
         channel = self.channels.get(frame.channel)
         if frame.method == _wire.CONNECTION_CLOSE:
-            self.end(Closed("connection", frame.code, frame.text))
+            self.mark_closed(CloseReason("connection", frame.code, frame.text))
         elif frame.method == _wire.BLOCKED:
             self.set_blocked(True, frame.text)
         elif frame.method == _wire.UNBLOCKED:
             self.set_blocked(False)
         elif frame.method == _wire.CHANNEL_CLOSE_OK:
             self._parser.sinks.pop(frame.channel, None)
-            self._channel_ended(frame.channel, Closed("local"))
+            self._channel_ended(frame.channel, CloseReason("local"))
         elif frame.method == _wire.CHANNEL_CLOSE:
-            self._channel_ended(frame.channel, Closed("channel", frame.code, frame.text))
+            self._channel_ended(frame.channel, CloseReason("channel", frame.code, frame.text))
         elif frame.method == _wire.CANCEL and channel is not None:
-            told(channel.on_cancelled, frame.text)
+            call_listener(channel.on_cancelled, frame.text)
 
-    def _channel_ended(self, number: int, closed: Closed) -> None:
+    def _channel_ended(self, number: int, closed: CloseReason) -> None:
         channel = self.channels.pop(number, None)
         if channel is not None:
             self._flush()  # its buffered frames are before the close, and nothing may be written behind it
-            channel._ended(closed)
+            channel._mark_closed(closed)
 
     # Writing
 
     def write(self, data: bytes, channel: BaseChannel) -> None:
-        self._out.append(data)
-        self._writing.add(channel)
-        if not self._scheduled:
-            self._scheduled = True
+        """Buffer a channel's frames until the end of this iteration of the event loop."""
+        self._write_buffer.append(data)
+        self._buffered_channels.add(channel)
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         # Never delay this beyond the current iteration, even if the socket is full, because the frames could end up
         # behind a close. Prefetch and the publishing window limit the amount.
-        self._scheduled = False
-        if not self._out:
+        self._is_flush_scheduled = False
+        if not self._write_buffer:
             return
-        out = self._out
-        self._out = []
+        frames = self._write_buffer
+        self._write_buffer = []
         if self.closed is None:
-            asyncio.StreamWriter.write(self.writer, out[0] if len(out) == 1 else b"".join(out))
-            for channel in self._writing:
+            # Bypasses `_FastWriter.write`, which is meant for aiormq's frames.
+            asyncio.StreamWriter.write(self.writer, frames[0] if len(frames) == 1 else b"".join(frames))
+            for channel in self._buffered_channels:
                 channel.counters.writes += 1
-        self._writing.clear()
+        self._buffered_channels.clear()
 
-    def library_writes(self, data: bytes) -> None:
+    def before_library_write(self, data: bytes) -> None:
         """Inspect what aiormq is about to write; see the top of the module."""
         if self.closed is not None:
             return
         self._flush()
-        for number, method in _wire.methods(data):
+        for number, method in _wire.iter_methods(data):
             if method in (_wire.CHANNEL_CLOSE, _wire.CHANNEL_CLOSE_OK):
-                self._channel_ended(number, Closed("local"))
+                self._channel_ended(number, CloseReason("local"))
                 if method == _wire.CHANNEL_CLOSE_OK:
                     self._parser.sinks.pop(number, None)
             elif method in (_wire.CONNECTION_CLOSE, _wire.CONNECTION_CLOSE_OK):
-                self.lost("the library closed the connection")
+                self.mark_lost("the library closed the connection")
 
     async def flush(self) -> None:
         self._flush()
@@ -245,15 +257,18 @@ class FastConnection(ServerConnection):
 
     # Closing
 
-    def _library_closed(self, closing: asyncio.Future[Any]) -> None:
-        """Called only if the connection ends without a close frame."""
+    def _on_library_closed(self, closing: asyncio.Future[Any]) -> None:
+        """Mark the connection as lost when aiormq has closed it.
+
+        This matters only if it ended without a close frame.
+        """
         if not closing.cancelled():
-            closing.exception()
-        self.lost("the library closed the connection")
+            closing.exception()  # marks the exception as retrieved
+        self.mark_lost("the library closed the connection")
 
-    def end(self, closed: Closed) -> None:
-        super().end(closed)
-        self._out.clear()
+    def mark_closed(self, closed: CloseReason) -> None:
+        super().mark_closed(closed)
+        self._write_buffer.clear()
 
-    def look(self) -> None:
+    def poll_library(self) -> None:
         """Nothing to do, because events are reported when they arrive."""

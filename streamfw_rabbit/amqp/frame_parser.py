@@ -6,9 +6,9 @@ each). A message is a method frame (deliver or return), a header frame, and as m
 other channels may come in between.
 
 Theory of operation
-    `Parser.feed` gets the bytes as they arrive. For channels with a `Sink`, it takes deliveries, returns and confirms.
-    All other frames are returned whole and in order, for aiormq's reader. A few of them are also inspected (`Watched`),
-    because the connection has to react at once.
+    `FrameParser.feed` gets the bytes as they arrive. For channels with a `ChannelSink`, it takes deliveries, returns
+    and confirms. All other frames are returned whole and in order, for aiormq's reader. A few of them are also
+    inspected (`ControlFrame`), because the connection has to react at once.
 
     After damaged data (a frame without its end mark, an unknown type, a size beyond `frame_max`), everything is
     returned unchanged.
@@ -23,50 +23,51 @@ from typing import Final, NamedTuple, TypeAlias
 from . import field_tables as _tables
 from . import properties as _content
 from .channel import Properties, RawDelivery, Returned
-from .frame_writer import OVERHEAD
+from .frame_writer import FRAME_OVERHEAD
 
-HEARTBEAT: Final = b"\x08\0\0\0\0\0\0\xce"
+HEARTBEAT_FRAME: Final = b"\x08\0\0\0\0\0\0\xce"
 
+# A method is identified by four bytes: its class (10 connection, 20 channel, 60 basic) and its number.
 CONNECTION_CLOSE, CONNECTION_CLOSE_OK, BLOCKED, UNBLOCKED = (bytes((0, 10, 0, n)) for n in (50, 51, 60, 61))
 CHANNEL_CLOSE = bytes((0, 20, 0, 40))
 CHANNEL_CLOSE_OK = bytes((0, 20, 0, 41))
 CANCEL, RETURN, DELIVER, ACK, NACK = (bytes((0, 60, 0, n)) for n in (30, 50, 60, 80, 120))
 
-_FRAME: Final = struct.Struct(">BHI")
-_HEADER: Final = struct.Struct(">BHIIQ")  # a content header frame: class and weight, then the size of the body
-_TAG: Final = struct.Struct(">Q")
-_frame_at = _FRAME.unpack_from
-_header_at = _HEADER.unpack_from
-_tag_at = _TAG.unpack_from
+_FRAME_HEADER: Final = struct.Struct(">BHI")  # type, channel, size of the payload
+_CONTENT_HEADER: Final = struct.Struct(">BHIIQ")  # a content header frame: class and weight, then the size of the body
+_UINT64: Final = struct.Struct(">Q")  # a delivery tag, or the size of a body
+_unpack_frame_header = _FRAME_HEADER.unpack_from
+_unpack_content_header = _CONTENT_HEADER.unpack_from
+_unpack_uint64 = _UINT64.unpack_from
 
 
-# Inspecting aiormq's writes, and answers to a handshake
+# Inspecting aiormq's writes, and replies to a handshake
 
 
-def methods(data: bytes) -> Iterator[tuple[int, bytes]]:
+def iter_methods(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the channel and method of each whole method frame. `data` begins with a frame."""
-    at = 0
+    offset = 0
     end = len(data)
-    while end - at >= OVERHEAD:
-        kind, channel, size = _frame_at(data, at)
-        if kind == 1:
-            yield channel, data[at + 7 : at + 11]
-        at += OVERHEAD + size
+    while end - offset >= FRAME_OVERHEAD:
+        frame_type, channel, size = _unpack_frame_header(data, offset)
+        if frame_type == 1:
+            yield channel, data[offset + 7 : offset + 11]
+        offset += FRAME_OVERHEAD + size
 
 
-def connection_close(data: bytes) -> tuple[int, str] | None:
+def parse_connection_close(data: bytes) -> tuple[int, str] | None:
     """Return code and text if a read begins with the server's Connection.Close."""
     if len(data) > 14 and data.startswith(b"\1\0\0") and data[7:11] == CONNECTION_CLOSE:
-        return _code_and_text(data[11:])
+        return _reply_code_and_text(data[11:])
     return None
 
 
-def _code_and_text(arguments: bytes) -> tuple[int, str]:
-    return arguments[0] << 8 | arguments[1], _text(arguments, 2)
+def _reply_code_and_text(arguments: bytes) -> tuple[int, str]:
+    return arguments[0] << 8 | arguments[1], _read_short_string(arguments, 2)
 
 
-def _text(data: bytes, at: int) -> str:
-    return data[at + 1 : at + 1 + data[at]].decode("utf-8", "replace")
+def _read_short_string(data: bytes, offset: int) -> str:
+    return data[offset + 1 : offset + 1 + data[offset]].decode("utf-8", "replace")
 
 
 # Parsing
@@ -91,21 +92,21 @@ class FastDelivery(RawDelivery):
 
     @property
     def consumer_tag(self) -> str:
-        return _text(self._method, 0)
+        return _read_short_string(self._method, 0)
 
     @property
     def exchange(self) -> str:
-        return self._name(10 + self._method[0])
+        return self._name_at(10 + self._method[0])
 
     @property
     def routing_key(self) -> str:
-        at = 10 + self._method[0]
-        return self._name(at + 1 + self._method[at]) if at < len(self._method) else ""
+        offset = 10 + self._method[0]
+        return self._name_at(offset + 1 + self._method[offset]) if offset < len(self._method) else ""
 
-    def _name(self, at: int) -> str:
-        """Return a publisher's text. As in `frame_reader`, it is empty if it cannot be decoded."""
+    def _name_at(self, offset: int) -> str:
+        """Return the exchange or routing key at `offset`. As in `frame_reader`, it is empty if it cannot be decoded."""
         try:
-            return self._method[at + 1 : at + 1 + self._method[at]].decode()
+            return self._method[offset + 1 : offset + 1 + self._method[offset]].decode()
         except (UnicodeDecodeError, IndexError):
             return ""
 
@@ -117,35 +118,49 @@ class FastDelivery(RawDelivery):
         return f"FastDelivery(tag={self.tag}, {len(self.body)} bytes)"
 
 
-class Sink:
+class ChannelSink:
     """The parser's state for one channel, and where its messages go.
 
     `confirmed` is called with the tag, multiple, and whether it is an ack. `returned` is called with the return and the
     message's sequence number (None: not published by us).
     """
 
-    __slots__ = ("confirmed", "got", "inbox", "method", "number", "parts", "properties", "returned", "size", "want")
+    __slots__ = (
+        "arguments",
+        "body_parts",
+        "body_size",
+        "confirmed",
+        "inbox",
+        "number",
+        "open_method",
+        "properties",
+        "received_size",
+        "returned",
+    )
 
     def __init__(
         self,
         number: int,
-        confirmed: Callable[[int, bool, bool], None],
-        returned: Callable[[Returned, int | None], None],
+        on_confirm: Callable[[int, bool, bool], None],
+        on_return: Callable[[Returned, int | None], None],
     ) -> None:
         self.number = number
         self.inbox: list[RawDelivery] = []
-        self.confirmed = confirmed
-        self.returned = returned
-        self.want: bytes = b""  # the method whose content is being read; empty: none
-        self.method = b""
-        self.properties = b""
-        self.size = 0
-        self.got = 0
-        self.parts: list[bytes] = []
+        self.confirmed = on_confirm
+        self.returned = on_return
+        self.open_method: bytes = b""  # the method whose content is being read; empty: none
+        self.arguments = b""  # of that method
+        self.properties = b""  # still encoded
+        self.body_size = 0  # as the content header announced it
+        self.received_size = 0
+        self.body_parts: list[bytes] = []
 
 
-class Watched(NamedTuple):
-    """A frame that was inspected and returned. `text` is the reason of a close, or the consumer tag of a cancel."""
+class ControlFrame(NamedTuple):
+    """A frame to which the connection has to react at once, and which also goes to aiormq.
+
+    `text` is the reason of a close, or the consumer tag of a cancel.
+    """
 
     method: bytes
     channel: int
@@ -153,162 +168,179 @@ class Watched(NamedTuple):
     text: str = ""
 
 
-Watch: TypeAlias = Callable[[Watched], None]
-_WATCHED: Final = frozenset({CHANNEL_CLOSE, CHANNEL_CLOSE_OK, CANCEL, CONNECTION_CLOSE, BLOCKED, UNBLOCKED})
+ControlListener: TypeAlias = Callable[[ControlFrame], None]
+_CONTROL_METHODS: Final = frozenset({CHANNEL_CLOSE, CHANNEL_CLOSE_OK, CANCEL, CONNECTION_CLOSE, BLOCKED, UNBLOCKED})
 
 
-class Parser:
-    """See the top of this module. `sinks` are by channel number. `touched` are those whose inbox was empty before this
-    read. The caller of `feed` has to clear it."""
+class FrameParser:
+    """Splits the bytes of one connection into frames; see the top of this module.
 
-    def __init__(self, watch: Watch) -> None:
-        self.sinks: dict[int, Sink] = {}
-        self.touched: list[Sink] = []
+    `sinks` are by channel number. `filled_sinks` are the sinks whose inbox was empty before this read. The caller of
+    `feed` has to clear that list.
+    """
+
+    def __init__(self, on_control_frame: ControlListener) -> None:
+        self.sinks: dict[int, ChannelSink] = {}
+        self.filled_sinks: list[ChannelSink] = []
         self.damage = ""
         """What is wrong with the stream; empty: nothing."""
         self.frame_max = 0
         """The largest frame agreed on, in bytes; 0: not known, or not limited. Sizes far beyond it are damage."""
-        self._watch = watch
-        self._held: list[bytes] = []  # the parts of an unfinished frame
-        self._held_size = 0
-        self._needed = 0
+        self._on_control_frame = on_control_frame
+        self._partial: list[bytes] = []  # the parts of an unfinished frame
+        self._partial_size = 0
+        self._needed_size = 0  # bytes after which parsing is worth another try
 
     def feed(self, data: bytes) -> bytes:
         """Parse data, and return the frames for aiormq."""
         if self.damage:
             return data
-        if self._held:
+        if self._partial:
             # Joined once the frame is complete, because a large frame comes in many parts.
-            self._held.append(data)
-            self._held_size += len(data)
-            if self._held_size < self._needed:
+            self._partial.append(data)
+            self._partial_size += len(data)
+            if self._partial_size < self._needed_size:
                 return b""
-            data = b"".join(self._held)
-            self._held.clear()
+            data = b"".join(self._partial)
+            self._partial.clear()
         try:
-            return self._parsed(data)
+            return self._parse(data)
         except (IndexError, struct.error) as error:
             self.damage = f"a malformed frame: {error}"
             return b""
 
-    def _parsed(self, data: bytes) -> bytes:
-        at = 0
+    def _parse(self, data: bytes) -> bytes:
+        """Parse the whole frames of `data`, and keep the remainder. Return the frames for aiormq."""
+        offset = 0
         end = len(data)
         sinks = self.sinks
-        others: list[bytes] = []
-        while end - at >= OVERHEAD:
-            kind, channel, size = _frame_at(data, at)
-            last = at + 7 + size  # position of 0xCE
-            if last >= end or data[last] != 0xCE:
-                if self._is_damaged(data, at, kind, size):
-                    return b"".join(others) + data[at:]
+        library_frames: list[bytes] = []
+        while end - offset >= FRAME_OVERHEAD:
+            frame_type, channel, size = _unpack_frame_header(data, offset)
+            frame_end = offset + 7 + size  # position of 0xCE
+            if frame_end >= end or data[frame_end] != 0xCE:
+                if self._check_damage(data, offset, frame_type, size):
+                    return b"".join(library_frames) + data[offset:]
                 break
             sink = sinks.get(channel)
             if sink is not None:
-                if kind == 1 and data[at + 7 : at + 11] == DELIVER:
-                    after = self._delivered(sink, data, at, last, end)
-                    if after:
-                        at = after
+                if frame_type == 1 and data[offset + 7 : offset + 11] == DELIVER:
+                    next_offset = self._parse_whole_delivery(sink, data, offset, frame_end, end)
+                    if next_offset:
+                        offset = next_offset
                         continue
-                if self._took(sink, kind, data, at, last):
-                    at = last + 1
+                if self._take_frame(sink, frame_type, data, offset, frame_end):
+                    offset = frame_end + 1
                     continue
-            if kind == 1 and data[at + 7 : at + 11] in _WATCHED:
-                self._look(channel, data[at + 7 : at + 11], data[at + 11 : last])
-            others.append(data[at : last + 1])
-            at = last + 1
-        if at < end:
-            self._hold(data[at:] if at else data)
-        return others[0] if len(others) == 1 else b"".join(others)
+            if frame_type == 1 and data[offset + 7 : offset + 11] in _CONTROL_METHODS:
+                self._report_control_frame(channel, data[offset + 7 : offset + 11], data[offset + 11 : frame_end])
+            library_frames.append(data[offset : frame_end + 1])
+            offset = frame_end + 1
+        if offset < end:
+            self._keep_partial(data[offset:] if offset else data)
+        return library_frames[0] if len(library_frames) == 1 else b"".join(library_frames)
 
-    def _delivered(self, sink: Sink, data: bytes, at: int, last: int, end: int) -> int:
-        """Parse the most frequent case quickly: a complete message with one body frame. Return where the next frame
-        begins, or 0 if it is another case."""
-        head = last + 1
-        if end - head < 23:
+    def _parse_whole_delivery(self, sink: ChannelSink, data: bytes, offset: int, frame_end: int, end: int) -> int:
+        """Parse the most frequent case quickly: a complete message with one body frame.
+
+        The Basic.Deliver frame begins at `offset`, and has its end mark at `frame_end`. Returns where the next frame
+        begins, or 0 if it is another case.
+        """
+        header_start = frame_end + 1
+        if end - header_start < 23:  # the smallest content header frame has 22 bytes, and a body frame must follow
             return 0
-        kind, channel, size, _, total = _header_at(data, head)
-        head_last = head + 7 + size
-        if kind != 2 or channel != sink.number or end - head_last <= OVERHEAD or data[head_last] != 0xCE or size < 14:
+        frame_type, channel, size, _, body_size = _unpack_content_header(data, header_start)
+        header_end = header_start + 7 + size
+        if (
+            frame_type != 2
+            or channel != sink.number
+            or end - header_end <= FRAME_OVERHEAD
+            or data[header_end] != 0xCE
+            or size < 14
+        ):
             return 0
-        kind, channel, size = _frame_at(data, head_last + 1)
-        start = head_last + OVERHEAD
-        body_last = start + size
-        if kind != 3 or channel != sink.number or size != total or body_last >= end or data[body_last] != 0xCE:
+        frame_type, channel, size = _unpack_frame_header(data, header_end + 1)
+        body_start = header_end + FRAME_OVERHEAD
+        body_end = body_start + size
+        if frame_type != 3 or channel != sink.number or size != body_size or body_end >= end or data[body_end] != 0xCE:
             return 0
-        method = data[at + 11 : last]
+        method = data[offset + 11 : frame_end]
         inbox = sink.inbox
         if not inbox:
-            self.touched.append(sink)
-        tag = _tag_at(method, 1 + method[0])[0]
-        inbox.append(FastDelivery(tag, method, data[head + 19 : head_last], data[start:body_last]))
-        sink.want = b""
-        return int(body_last + 1)
+            self.filled_sinks.append(sink)
+        tag = _unpack_uint64(method, 1 + method[0])[0]
+        inbox.append(FastDelivery(tag, method, data[header_start + 19 : header_end], data[body_start:body_end]))
+        sink.open_method = b""
+        return int(body_end + 1)
 
-    def _took(self, sink: Sink, kind: int, data: bytes, at: int, last: int) -> bool:
-        """Return whether the frame was taken."""
-        if kind == 1:
-            method = data[at + 7 : at + 11]
+    def _take_frame(self, sink: ChannelSink, frame_type: int, data: bytes, offset: int, frame_end: int) -> bool:
+        """Handle a frame that belongs to a confirm, a delivery or a return. Return False if it is for aiormq."""
+        if frame_type == 1:
+            method = data[offset + 7 : offset + 11]
             if method in (ACK, NACK):
-                sink.confirmed(_tag_at(data, at + 11)[0], data[at + 19] & 1 != 0, method == ACK)
+                sink.confirmed(_unpack_uint64(data, offset + 11)[0], data[offset + 19] & 1 != 0, method == ACK)
                 return True
             if method in (DELIVER, RETURN):
-                sink.want = method
-                sink.method = data[at + 11 : last]
-                sink.parts = []
-                sink.got = 0
-                sink.size = 0
+                sink.open_method = method
+                sink.arguments = data[offset + 11 : frame_end]
+                sink.body_parts = []
+                sink.received_size = 0
+                sink.body_size = 0
                 return True
             return False
-        if not sink.want:
+        if not sink.open_method:
             return False
-        if kind == 2:
-            sink.size = _tag_at(data, at + 11)[0]
-            sink.properties = data[at + 19 : last]
-        elif kind == 3:
-            sink.parts.append(data[at + 7 : last])
-            sink.got += last - at - 7
+        if frame_type == 2:
+            sink.body_size = _unpack_uint64(data, offset + 11)[0]
+            sink.properties = data[offset + 19 : frame_end]
+        elif frame_type == 3:
+            sink.body_parts.append(data[offset + 7 : frame_end])
+            sink.received_size += frame_end - offset - 7
         else:
             return False
-        if sink.got >= sink.size:
-            self._complete(sink)
+        if sink.received_size >= sink.body_size:
+            self._finish_message(sink)
         return True
 
-    def _complete(self, sink: Sink) -> None:
-        body = sink.parts[0] if len(sink.parts) == 1 else b"".join(sink.parts)
-        method = sink.method
-        sink.method = b""
-        want = sink.want
-        sink.want = b""
-        sink.parts = []
-        if want == DELIVER:
+    def _finish_message(self, sink: ChannelSink) -> None:
+        """Pass on the delivery or return whose body is complete."""
+        body = sink.body_parts[0] if len(sink.body_parts) == 1 else b"".join(sink.body_parts)
+        arguments = sink.arguments
+        sink.arguments = b""
+        method = sink.open_method
+        sink.open_method = b""
+        sink.body_parts = []
+        if method == DELIVER:
             if not sink.inbox:
-                self.touched.append(sink)
-            sink.inbox.append(FastDelivery(_tag_at(method, 1 + method[0])[0], method, sink.properties, body))
+                self.filled_sinks.append(sink)
+            sink.inbox.append(
+                FastDelivery(_unpack_uint64(arguments, 1 + arguments[0])[0], arguments, sink.properties, body)
+            )
         else:
-            sequence = _tables.sequence(_content.header_table(sink.properties))
-            sink.returned(Returned(*_code_and_text(method)), sequence)
+            sequence = _tables.read_sequence(_content.header_table(sink.properties))
+            sink.returned(Returned(*_reply_code_and_text(arguments)), sequence)
 
-    def _look(self, channel: int, method: bytes, arguments: bytes) -> None:
+    def _report_control_frame(self, channel: int, method: bytes, arguments: bytes) -> None:
         if method in (CHANNEL_CLOSE, CONNECTION_CLOSE):
-            self._watch(Watched(method, channel, *_code_and_text(arguments)))
+            self._on_control_frame(ControlFrame(method, channel, *_reply_code_and_text(arguments)))
         elif method in (CANCEL, BLOCKED):
-            self._watch(Watched(method, channel, 0, _text(arguments, 0)))
+            self._on_control_frame(ControlFrame(method, channel, 0, _read_short_string(arguments, 0)))
         else:
-            self._watch(Watched(method, channel))
+            self._on_control_frame(ControlFrame(method, channel))
 
-    def _is_damaged(self, data: bytes, at: int, kind: int, size: int) -> bool:
-        if kind not in (1, 2, 3, 8):
-            self.damage = f"a frame of unknown type {kind}"
+    def _check_damage(self, data: bytes, offset: int, frame_type: int, size: int) -> bool:
+        """Return whether a frame without its end mark is damaged, and not just incomplete. Sets `damage`."""
+        if frame_type not in (1, 2, 3, 8):
+            self.damage = f"a frame of unknown type {frame_type}"
         elif self.frame_max and size > 16 * self.frame_max:
             self.damage = f"a frame of {size} bytes, where {self.frame_max} were agreed on"
-        elif at + 7 + size < len(data):
+        elif offset + 7 + size < len(data):
             self.damage = "a frame without its end"
         return bool(self.damage)
 
-    def _hold(self, rest: bytes) -> None:
-        self._held.append(rest)
-        self._held_size = len(rest)
-        self._needed = OVERHEAD
-        if len(rest) >= OVERHEAD:
-            self._needed = OVERHEAD + _frame_at(rest, 0)[2]
+    def _keep_partial(self, remainder: bytes) -> None:
+        self._partial.append(remainder)
+        self._partial_size = len(remainder)
+        self._needed_size = FRAME_OVERHEAD
+        if len(remainder) >= FRAME_OVERHEAD:
+            self._needed_size = FRAME_OVERHEAD + _unpack_frame_header(remainder, 0)[2]

@@ -21,15 +21,15 @@ from pamqp.header import ContentHeader
 from . import properties as _content
 from .channel import Properties
 
-_START: Final = struct.Struct(">BHI")
-_HEADER: Final = struct.Struct(">HHQ")
-_METHOD: Final = struct.Struct(">HH")
-_UNDECODABLE: Final = (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError)
-_METHODS: Final = 1
-_HEADERS: Final = 2
-_MORE_FLAGS: Final = _HEADER.size + 1  # the byte whose last bit says that more flags follow
+_FRAME_HEADER: Final = struct.Struct(">BHI")  # type, channel, size of the payload
+_CONTENT_HEADER: Final = struct.Struct(">HHQ")  # class, weight, size of the body
+_METHOD_ID: Final = struct.Struct(">HH")  # class and method number
+_DECODING_ERRORS: Final = (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError)
+_METHOD_FRAME: Final = 1
+_HEADER_FRAME: Final = 2
+_MORE_FLAGS_OFFSET: Final = _CONTENT_HEADER.size + 1  # the byte whose last bit says that more flags follow
 # Methods with text from publishers. Their arguments in order: a number of bytes, or None for a short string.
-_NAMES: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
+_ARGUMENT_LAYOUTS: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
     (60, 60): (None, 9, None, None),  # Deliver: consumer tag; delivery tag, redelivered; exchange, routing key
     (60, 71): (9, None, None),  # GetOk
     (60, 50): (2, None, None, None),  # Return: code; text, exchange, routing key
@@ -61,55 +61,61 @@ class FrameReader:
         return self
 
     async def __anext__(self) -> tuple[int, int, Any]:
+        """Return the next frame as pamqp does: its size, its channel number, and the decoded frame."""
         if self._reader.at_eof():
             raise StopAsyncIteration
         try:
-            start = await self._reader.readexactly(_START.size)
-            kind, channel, size = _START.unpack(start)
+            frame_header = await self._reader.readexactly(_FRAME_HEADER.size)
+            frame_type, channel, size = _FRAME_HEADER.unpack(frame_header)
             payload = await self._reader.readexactly(size + 1)
         except asyncio.IncompleteReadError as error:
             raise AMQPConnectionError(f"Server connection unexpectedly closed: {error}") from error
         except OSError as error:
             raise AMQPConnectionError(f"Server connection reset: {error!r}") from error
-        if kind == _HEADERS and size > _MORE_FLAGS and payload[_MORE_FLAGS] & 1:  # pamqp 3 would never return
-            return len(start) + len(payload), channel, _damaged(kind, payload)
+        # pamqp 3 would never return.
+        if frame_type == _HEADER_FRAME and size > _MORE_FLAGS_OFFSET and payload[_MORE_FLAGS_OFFSET] & 1:
+            return len(frame_header) + len(payload), channel, _salvage_frame(frame_type, payload)
         try:
-            return pamqp.frame.unmarshal(start + payload)
-        except _UNDECODABLE as error:
-            frame = _damaged(kind, payload)
+            return pamqp.frame.unmarshal(frame_header + payload)
+        except _DECODING_ERRORS as error:
+            frame = _salvage_frame(frame_type, payload)
             if frame is None:
                 raise AMQPConnectionError(f"a malformed frame: {error!r}") from error
-            return len(start) + len(payload), channel, frame
+            return len(frame_header) + len(payload), channel, frame
 
 
-def _damaged(kind: int, payload: bytes) -> Any:
+def _salvage_frame(frame_type: int, payload: bytes) -> Any:
     """Return what can be used of an undecodable frame, or None."""
-    if kind == _HEADERS and len(payload) > _HEADER.size:
-        return DamagedHeader(_HEADER.unpack_from(payload)[2], payload[_HEADER.size : -1])
-    names = _NAMES.get(_METHOD.unpack_from(payload)) if kind == _METHODS and len(payload) > _METHOD.size else None
-    if names is None:
+    if frame_type == _HEADER_FRAME and len(payload) > _CONTENT_HEADER.size:
+        return DamagedHeader(_CONTENT_HEADER.unpack_from(payload)[2], payload[_CONTENT_HEADER.size : -1])
+    layout = (
+        _ARGUMENT_LAYOUTS.get(_METHOD_ID.unpack_from(payload))
+        if frame_type == _METHOD_FRAME and len(payload) > _METHOD_ID.size
+        else None
+    )
+    if layout is None:
         return None
     try:
-        mended = _mended(payload, names)
-        return pamqp.frame.unmarshal(b"\1\0\0" + struct.pack(">I", len(mended) - 1) + mended)[2]
-    except _UNDECODABLE:
+        repaired = _blank_undecodable_text(payload, layout)
+        return pamqp.frame.unmarshal(b"\1\0\0" + struct.pack(">I", len(repaired) - 1) + repaired)[2]
+    except _DECODING_ERRORS:
         return None
 
 
-def _mended(payload: bytes, parts: tuple[int | None, ...]) -> bytes:
+def _blank_undecodable_text(payload: bytes, layout: tuple[int | None, ...]) -> bytes:
     """Return the method, with an empty string in place of undecodable text."""
-    at = _METHOD.size
-    found = [payload[:at]]
-    for size in parts:
+    offset = _METHOD_ID.size
+    pieces = [payload[:offset]]
+    for size in layout:
         if size is not None:
-            found.append(payload[at : at + size])
-            at += size
+            pieces.append(payload[offset : offset + size])
+            offset += size
             continue
-        end = at + 1 + payload[at]
+        end = offset + 1 + payload[offset]
         try:
-            payload[at + 1 : end].decode()
-            found.append(payload[at:end])
+            payload[offset + 1 : end].decode()
+            pieces.append(payload[offset:end])
         except UnicodeDecodeError:
-            found.append(b"\0")
-        at = end
-    return b"".join((*found, payload[at:]))
+            pieces.append(b"\0")
+        offset = end
+    return b"".join((*pieces, payload[offset:]))

@@ -10,15 +10,16 @@ from . import field_tables as _tables
 from . import properties as _content
 from .channel import Properties
 
-END: Final = b"\xce"
+FRAME_END: Final = b"\xce"
 # A frame has eight bytes besides its payload.
-OVERHEAD: Final = 8
+FRAME_OVERHEAD: Final = 8
 # A content header has these bytes besides the properties: class, weight and body size.
-_FIXED: Final = 12
+_CONTENT_HEADER_OVERHEAD: Final = 12
 
-_FRAME: Final = struct.Struct(">BHI")
-_SETTLE: Final = struct.Struct(">BHIHHQBB")
-_CONTENT: Final = struct.Struct(">BHIHHQ")
+_FRAME_HEADER: Final = struct.Struct(">BHI")  # type (1 method, 2 content header, 3 body), channel, size of the payload
+# A whole frame: its header, with 13 bytes of payload; class 60 and the method; tag; flags; end mark.
+_SETTLE_FRAME: Final = struct.Struct(">BHIHHQBB")
+_CONTENT_HEADER: Final = struct.Struct(">BHIHHQ")  # the frame's header; class, weight, size of the body
 
 
 class DoesNotFit(ValueError):
@@ -32,34 +33,34 @@ class DoesNotFit(ValueError):
         self.over = size - room
 
 
-def fits(properties: bytes, frame_max: int) -> bool:
+def properties_fit(properties: bytes, frame_max: int) -> bool:
     """Return whether encoded properties fit into the frame of their content header."""
-    return _FIXED + len(properties) <= frame_max - OVERHEAD
+    return _CONTENT_HEADER_OVERHEAD + len(properties) <= frame_max - FRAME_OVERHEAD
 
 
 def ack_frame(channel: int, tag: int, multiple: bool) -> bytes:
-    return _SETTLE.pack(1, channel, 13, 60, 80, _checked(tag), multiple, 0xCE)
+    return _SETTLE_FRAME.pack(1, channel, 13, 60, 80, _check_tag(tag), multiple, 0xCE)
 
 
 def nack_frame(channel: int, tag: int, multiple: bool, requeue: bool) -> bytes:
-    return _SETTLE.pack(1, channel, 13, 60, 120, _checked(tag), multiple | requeue << 1, 0xCE)
+    return _SETTLE_FRAME.pack(1, channel, 13, 60, 120, _check_tag(tag), multiple | requeue << 1, 0xCE)
 
 
 def reject_frame(channel: int, tag: int, requeue: bool) -> bytes:
-    return _SETTLE.pack(1, channel, 13, 60, 90, _checked(tag), requeue, 0xCE)
+    return _SETTLE_FRAME.pack(1, channel, 13, 60, 90, _check_tag(tag), requeue, 0xCE)
 
 
-def _checked(tag: int) -> int:
+def _check_tag(tag: int) -> int:
     if tag < 1:
         raise ValueError(f"delivery tag {tag}: 0 would settle everything that is out")
     return tag
 
 
 @lru_cache(4096)  # services publish to few exchanges and keys
-def _publish_method(channel: int, exchange: str, routing_key: str, mandatory: bool) -> bytes:
-    names = _tables.short_string(exchange) + _tables.short_string(routing_key)
-    payload = b"\0\x3c\0\x28\0\0" + names + (b"\1" if mandatory else b"\0")
-    return _FRAME.pack(1, channel, len(payload)) + payload + END
+def _publish_method_frame(channel: int, exchange: str, routing_key: str, mandatory: bool) -> bytes:
+    names = _tables.encode_short_string(exchange) + _tables.encode_short_string(routing_key)
+    payload = b"\0\x3c\0\x28\0\0" + names + (b"\1" if mandatory else b"\0")  # class 60, method 40, two reserved bytes
+    return _FRAME_HEADER.pack(1, channel, len(payload)) + payload + FRAME_END
 
 
 def publish_frames(
@@ -67,54 +68,61 @@ def publish_frames(
 ) -> bytes:
     """Return the frames of a message. Raises `ValueError` for names, and `DoesNotFit` for properties, that are too
     long."""
-    method = _publish_method(channel, exchange, routing_key, mandatory)
+    method = _publish_method_frame(channel, exchange, routing_key, mandatory)
     size = len(body)
-    room = frame_max - OVERHEAD
-    if not fits(properties, frame_max):
-        raise DoesNotFit(len(properties), room - _FIXED)
-    head = method + _CONTENT.pack(2, channel, 12 + len(properties), 60, 0, size) + properties
+    max_payload = frame_max - FRAME_OVERHEAD
+    if not properties_fit(properties, frame_max):
+        raise DoesNotFit(len(properties), max_payload - _CONTENT_HEADER_OVERHEAD)
+    head = method + _CONTENT_HEADER.pack(2, channel, 12 + len(properties), 60, 0, size) + properties
     if not size:
-        return head + END  # an empty body has no frame
-    if size <= room:
-        return head + END + _FRAME.pack(3, channel, size) + body + END
-    parts = [head, END]
-    for start in range(0, size, room):
-        piece = body[start : start + room]
-        parts += (_FRAME.pack(3, channel, len(piece)), piece, END)
+        return head + FRAME_END  # an empty body has no frame
+    if size <= max_payload:
+        return head + FRAME_END + _FRAME_HEADER.pack(3, channel, size) + body + FRAME_END
+    parts = [head, FRAME_END]
+    for start in range(0, size, max_payload):
+        piece = body[start : start + max_payload]
+        parts += (_FRAME_HEADER.pack(3, channel, len(piece)), piece, FRAME_END)
     return b"".join(parts)
 
 
-_ENTRY: Final = _tables.sequence_entry
+_SEQUENCE_ENTRY: Final = _tables.SEQUENCE_ENTRY_PREFIX
 # Content header of a typical message: flags (headers, delivery mode, message id, timestamp), a table with only the
 # sequence number, the mode and the length of the id. Then the part between the id and the body.
-_PLAIN: Final = struct.Struct(f">BHIHHQHI{len(_ENTRY)}sQBB")
-_PLAIN_END: Final = struct.Struct(">QBBHI")
+_PLAIN_HEADER: Final = struct.Struct(f">BHIHHQHI{len(_SEQUENCE_ENTRY)}sQBB")
+_PLAIN_HEADER_END: Final = struct.Struct(">QBBHI")
 _PLAIN_FLAGS: Final = 0x2000 | 0x1000 | 0x0080 | 0x0040
-_PLAIN_SIZE: Final = _PLAIN.size - 7 + 8  # size of the frame's payload without the id
+_PLAIN_SIZE: Final = _PLAIN_HEADER.size - 7 + 8  # size of the frame's payload without the id
 
 
 def plain_frames(
-    channel: int, exchange: str, routing_key: str, identity: str, stamp: int, sequence: int, body: bytes, frame_max: int
+    channel: int,
+    exchange: str,
+    routing_key: str,
+    message_id: str,
+    timestamp: int,
+    sequence: int,
+    body: bytes,
+    frame_max: int,
 ) -> bytes:
     """Return the same as `publish_frames` for a mandatory, persistent message that has only an id and a time (seconds
     since 1970, not negative). Most messages are of this kind."""
-    encoded = identity.encode()
+    encoded_id = message_id.encode()
     size = len(body)
-    length = len(encoded)
-    if not 0 < length < 256 or not 0 < size <= frame_max - OVERHEAD:
-        properties = Properties(delivery_mode=2, message_id=identity, timestamp=stamp)
-        content = _content.encode(properties, sequence)
-        return publish_frames(channel, exchange, routing_key, content, body, frame_max, True)
+    id_length = len(encoded_id)
+    if not 0 < id_length < 256 or not 0 < size <= frame_max - FRAME_OVERHEAD:
+        properties = Properties(delivery_mode=2, message_id=message_id, timestamp=timestamp)
+        encoded_properties = _content.encode(properties, sequence)
+        return publish_frames(channel, exchange, routing_key, encoded_properties, body, frame_max, True)
     return b"".join(
         (
-            _publish_method(channel, exchange, routing_key, True),
-            _PLAIN.pack(
-                2, channel, _PLAIN_SIZE + length, 60, 0, size,
-                _PLAIN_FLAGS, _tables.ENTRY_SIZE, _ENTRY, sequence, 2, length,
+            _publish_method_frame(channel, exchange, routing_key, True),
+            _PLAIN_HEADER.pack(
+                2, channel, _PLAIN_SIZE + id_length, 60, 0, size,
+                _PLAIN_FLAGS, _tables.SEQUENCE_ENTRY_SIZE, _SEQUENCE_ENTRY, sequence, 2, id_length,
             ),
-            encoded,
-            _PLAIN_END.pack(stamp, 0xCE, 3, channel, size),
+            encoded_id,
+            _PLAIN_HEADER_END.pack(timestamp, 0xCE, 3, channel, size),
             body,
-            END,
+            FRAME_END,
         )
     )  # fmt: skip

@@ -1,4 +1,5 @@
-"""Consumers without credit. They never get a message, but their queue counts as used.
+"""Consumers without credit. They never get a message, but their queue counts as used, so that an ``expires`` policy
+does not delete it.
 
 RabbitMQ 3 has them in AMQP 0-9-1 (``x-credit``). RabbitMQ 4 has them only in AMQP 1.0, which it speaks on the same
 port. That takes four kinds of frames and no messages, so they are written here.
@@ -39,16 +40,16 @@ _ERROR = 0x1D
 _MECHANISMS = 0x40
 _SASL_INIT = 0x41
 _OUTCOME = 0x44
-_NULL = b"\x40"
+_NULL = b"\x40"  # Encodings of AMQP 1.0: two constants, and the codes of the types of text with a length of 32 bits.
 _TRUE = b"\x41"
 _BINARY = 0xB0
 _STRING = 0xB1
 _SYMBOL = 0xB3
-_WIDTHS: Final = {0xA1: 1, 0xA3: 1, _STRING: 4, _SYMBOL: 4}  # the bytes in the length of each kind of text
+_LENGTH_WIDTHS: Final = {0xA1: 1, 0xA3: 1, _STRING: 4, _SYMBOL: 4}  # the bytes in the length of each kind of text
 _FRAME_MAX: Final = 65_536
 # The server ignores a credit that is not encoded in 64 bits, and pamqp chooses the size by the value.
 _NO_CREDIT: Final = -(2**32)
-_LINKS: Final = 200  # per session; the server allows 256 by default
+_MAX_LINKS_PER_SESSION: Final = 200  # the server allows 256 by default
 
 
 class IdleConsumers(Protocol):
@@ -57,24 +58,26 @@ class IdleConsumers(Protocol):
     async def add(self, queue: str) -> None:
         """Add a consumer to a quorum queue."""
 
-    async def intact(self) -> bool:
+    async def is_intact(self) -> bool:
         """Return whether all consumers still exist. Call it about once a second."""
 
 
 @asynccontextmanager
-async def idle_consumers(supervisor: ConnectionSupervisor, version: tuple[int, ...]) -> AsyncIterator[IdleConsumers]:
+async def open_idle_consumers(
+    supervisor: ConnectionSupervisor, version: tuple[int, ...]
+) -> AsyncIterator[IdleConsumers]:
     """Connect to the supervisor's server, which has this version. Errors leave the block as a `BrokerError`."""
     try:
         if version < (4,):
             async with supervisor.on_own_connection("adding an idle consumer") as channel:
                 await channel.basic_qos(prefetch_count=1)
-                yield _Consumers(channel)
+                yield _Amqp091Consumers(channel)
             return
         options = supervisor.options
         password = await options.current_password()
         async with asyncio.timeout(options.timeout):
             reader, writer = await asyncio.open_connection(*supervisor.host, ssl=options.current_tls())
-        links = _Links(reader, writer, supervisor.tasks)
+        links = _Amqp10Consumers(reader, writer, supervisor.tasks)
         try:
             async with asyncio.timeout(options.timeout):
                 await links.open(options, password)
@@ -85,75 +88,93 @@ async def idle_consumers(supervisor: ConnectionSupervisor, version: tuple[int, .
         raise BrokerUnavailable(f"the connection of the idle consumers: {error!r}") from error
 
 
-class _Consumers:
+class _Amqp091Consumers:
+    """`IdleConsumers` for RabbitMQ 3: consumers of AMQP 0-9-1 with ``x-credit``."""
+
     def __init__(self, channel: aiormq.Channel) -> None:
         self._channel = channel
         self._count = 0
-        self._delivered = False
+        self._got_delivery = False
 
     async def add(self, queue: str) -> None:
         self._count += 1
         await self._channel.basic_consume(
             queue,
-            self._deliver,
+            self._on_delivery,
             consumer_tag=f"streamfw-keeps-{self._count}",
             arguments={"x-credit": {"credit": _NO_CREDIT, "drain": False}},
         )
 
-    async def _deliver(self, message: DeliveredMessage) -> None:
-        self._delivered = True
+    async def _on_delivery(self, message: DeliveredMessage) -> None:
+        self._got_delivery = True
 
-    async def intact(self) -> bool:
-        if self._delivered:
+    async def is_intact(self) -> bool:
+        if self._got_delivery:
             raise BrokerRefused("the server delivers to consumers without credit")
         return not self._channel.is_closed and len(self._channel.consumers) == self._count
 
 
-class _Links:
+class _Amqp10Consumers:
+    """`IdleConsumers` for RabbitMQ 4: receiving links of AMQP 1.0 that never grant credit."""
+
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tasks: Supervisor) -> None:
         keep_alive(writer.transport)
         self._reader = reader
         self._writer = writer
         self._tasks = tasks
         self._count = 0
-        self._next = self._tasks.spawn("reading for idle consumers", self._read())
+        self._next_frame = self._tasks.spawn("reading for idle consumers", self._read_frame())
 
     async def open(self, options: ConnectionOptions, password: str) -> None:
+        """Log in with SASL, and open the AMQP 1.0 connection."""
         self._writer.write(b"AMQP\3\1\0\0")
         await self._expect(_MECHANISMS)
         login = f"\0{options.user}\0{password}" if options.auth == "plain" else ""
-        self._send(_list(_SASL_INIT, _text(options.auth.upper(), _SYMBOL), _text(login, _BINARY)), sasl=True)
+        self._send(
+            _encode_list(_SASL_INIT, _encode_text(options.auth.upper(), _SYMBOL), _encode_text(login, _BINARY)),
+            sasl=True,
+        )
         if b"\x50\0" not in await self._expect(_OUTCOME):  # the code 0, as an unsigned byte
             raise BrokerUnavailable("the login over AMQP 1.0 was refused")
         self._writer.write(b"AMQP\0\1\0\0")
-        self._send(_list(_OPEN, _text(f"{options.name} {uuid4()}"), _text(f"vhost:{options.vhost}"), _uint(_FRAME_MAX)))
+        self._send(
+            _encode_list(
+                _OPEN,
+                _encode_text(f"{options.name} {uuid4()}"),
+                _encode_text(f"vhost:{options.vhost}"),
+                _encode_uint(_FRAME_MAX),
+            )
+        )
         await self._expect(_OPEN)
 
     async def add(self, queue: str) -> None:
-        session, handle = divmod(self._count, _LINKS)
+        session, handle = divmod(self._count, _MAX_LINKS_PER_SESSION)
         self._count += 1
         if not handle:
-            self._send(_list(_BEGIN, _NULL, _uint(0), _uint(1), _uint(1)), session)
+            self._send(_encode_list(_BEGIN, _NULL, _encode_uint(0), _encode_uint(1), _encode_uint(1)), session)
             await self._expect(_BEGIN)
         address = f"/queues/{quote(queue, safe='')}"
-        name = _text(f"streamfw-keeps-{self._count}")
-        source = _list(_SOURCE, _text(address))
-        self._send(_list(_ATTACH, name, _uint(handle), _TRUE, _NULL, _NULL, source, _list(_TARGET)), session)
+        name = _encode_text(f"streamfw-keeps-{self._count}")
+        source = _encode_list(_SOURCE, _encode_text(address))
+        self._send(
+            _encode_list(_ATTACH, name, _encode_uint(handle), _TRUE, _NULL, _NULL, source, _encode_list(_TARGET)),
+            session,
+        )
         if address.encode() not in await self._expect(_ATTACH):  # a refusal has no source, and its reason follows
-            raise _error(await self._next)
+            raise _error_of_frame(await self._next_frame)
 
-    async def intact(self) -> bool:
-        if self._next.done():  # without credit, the server has nothing to say but that something has ended
+    async def is_intact(self) -> bool:
+        if self._next_frame.done():  # without credit, the server sends a frame only when something has ended
             return False
         self._send(b"")  # a heartbeat
         return True
 
     async def close(self) -> None:
         try:
-            self._send(_list(_CLOSE))
-            await asyncio.wait({self._next}, timeout=1.0)
+            self._send(_encode_list(_CLOSE))
+            await asyncio.wait({self._next_frame}, timeout=1.0)
         finally:
-            self._next.cancel()
+            self._next_frame.cancel()
             self._writer.transport.abort()
 
     def _send(self, body: bytes, session: int = 0, *, sasl: bool = False) -> None:
@@ -161,13 +182,14 @@ class _Links:
             self._writer.write(struct.pack(">IBBH", 8 + len(body), 2, sasl, session) + body)
 
     async def _expect(self, descriptor: int) -> bytes:
-        body = await self._next
+        """Return the body of the next frame. Raises a `BrokerError` if the frame has another descriptor."""
+        body = await self._next_frame
         if not body.startswith(bytes((0, 0x53, descriptor))):
-            raise _error(body)
-        self._next = self._tasks.spawn("reading for idle consumers", self._read())
+            raise _error_of_frame(body)
+        self._next_frame = self._tasks.spawn("reading for idle consumers", self._read_frame())
         return body
 
-    async def _read(self) -> bytes:
+    async def _read_frame(self) -> bytes:
         """Return the body of the next frame that has one, or nothing at the end of the connection."""
         try:
             while True:
@@ -179,32 +201,36 @@ class _Links:
             return b""
 
 
-def _error(body: bytes) -> BrokerError:
-    said = one_line(": ".join(_texts_of_error(body))) or "the connection ended"
-    kind = NotFound if "amqp:not-found" in said else AccessRefused if "amqp:unauthorized" in said else BrokerUnavailable
-    return kind(f"AMQP 1.0: {said}")
+def _error_of_frame(body: bytes) -> BrokerError:
+    text = one_line(": ".join(_texts_of_error(body))) or "the connection ended"
+    error_type = (
+        NotFound if "amqp:not-found" in text else AccessRefused if "amqp:unauthorized" in text else BrokerUnavailable
+    )
+    return error_type(f"AMQP 1.0: {text}")
 
 
 def _texts_of_error(body: bytes) -> Iterator[str]:
     """Yield the condition and the description of the error in a frame, if it has one."""
-    _, _, rest = body.partition(bytes((0, 0x53, _ERROR)))
-    rest = rest[3 if rest.startswith(b"\xc0") else 9 :]  # the size and the count of a list have one or four bytes
-    while rest and (width := _WIDTHS.get(rest[0])):
+    _, _, remainder = body.partition(bytes((0, 0x53, _ERROR)))
+    # The size and the count of a list have one or four bytes.
+    remainder = remainder[3 if remainder.startswith(b"\xc0") else 9 :]
+    while remainder and (width := _LENGTH_WIDTHS.get(remainder[0])):
         start = 1 + width
-        end = start + int.from_bytes(rest[1:start])
-        yield rest[start:end].decode(errors="replace")
-        rest = rest[end:]
+        end = start + int.from_bytes(remainder[1:start])
+        yield remainder[start:end].decode(errors="replace")
+        remainder = remainder[end:]
 
 
-def _list(descriptor: int, *fields: bytes) -> bytes:
+def _encode_list(descriptor: int, *fields: bytes) -> bytes:
+    """Encode a described list, which is the form of every frame body of AMQP 1.0."""
     data = b"".join(fields)
     return struct.pack(">BBBBII", 0, 0x53, descriptor, 0xD0, 4 + len(data), len(fields)) + data
 
 
-def _text(text: str, kind: int = _STRING) -> bytes:
+def _encode_text(text: str, type_code: int = _STRING) -> bytes:
     data = text.encode()
-    return struct.pack(">BI", kind, len(data)) + data
+    return struct.pack(">BI", type_code, len(data)) + data
 
 
-def _uint(number: int) -> bytes:
+def _encode_uint(number: int) -> bytes:
     return struct.pack(">BI", 0x70, number)

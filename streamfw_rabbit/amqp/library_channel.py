@@ -1,7 +1,7 @@
 """The library transport: aiormq's connection and reader, with our own queue for a channel's frames.
 
-aiormq's connection reader awaits ``channel.frames.put`` for every frame of a channel. `_Frames` replaces that queue. It
-handles deliveries, returns and confirms at once, and passes on the frames that answer calls. So a delivery costs no
+aiormq's connection reader awaits ``channel.frames.put`` for every frame of a channel. `_FrameQueue` replaces that
+queue. It handles deliveries, returns and confirms at once, and passes on the replies to calls. So a delivery costs no
 task and wakes none.
 
 ``transport="aiormq"`` selects this transport. It is also the fallback for the fast one, and the tests compare both.
@@ -18,13 +18,13 @@ from pamqp import commands
 from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
-from streamfw_rabbit.errors import Closed, reason
+from streamfw_rabbit.errors import CloseReason, close_reason_of
 
 from .channel import Properties, RawDelivery, Returned, Transport
-from .channel_base import BaseChannel, told
+from .channel_base import BaseChannel, call_listener
 from .connection import ServerConnection, WriteQueue
 from .field_tables import SEQUENCE_HEADER
-from .field_tables import sequence as sequence_in
+from .field_tables import read_sequence as sequence_in
 from .frame_reader import DamagedHeader, properties_of
 from .properties import header_table
 
@@ -64,7 +64,7 @@ class LibraryDelivery(RawDelivery):
         return f"LibraryDelivery(tag={self.tag}, {len(self.body)} bytes)"
 
 
-class _Frames(asyncio.Queue[Any]):
+class _FrameQueue(asyncio.Queue[Any]):
     """See the top of the module. It is an unbounded queue, because aiormq's channel reads the other frames from it.
 
     `put` must not block or raise, because that would stop the connection's reader.
@@ -73,79 +73,83 @@ class _Frames(asyncio.Queue[Any]):
     def __init__(self, channel: LibraryChannel) -> None:
         super().__init__()
         self._channel = channel
-        self._want: commands.Basic.Deliver | commands.Basic.Return | None = None
+        # The method whose content is being read.
+        self._open_method: commands.Basic.Deliver | commands.Basic.Return | None = None
         self._header: ContentHeader | None = None
-        self._parts: list[bytes] = []
-        self._got = 0
+        self._body_parts: list[bytes] = []
+        self._received_size = 0
 
     async def put(self, item: tuple[int, Any]) -> None:
         frame = item[1]
-        kind = type(frame)
-        if kind is ContentBody and self._want is not None:
-            self._body(frame.value or b"")
-        elif (kind is ContentHeader or kind is DamagedHeader) and self._want is not None:
-            self._head(frame)
-        elif kind is commands.Basic.Deliver or kind is commands.Basic.Return:
-            self._want = frame
-        elif kind is commands.Basic.Ack or kind is commands.Basic.Nack:
-            self._channel.was_confirmed(frame.delivery_tag, bool(frame.multiple), kind is commands.Basic.Ack)
+        frame_type = type(frame)
+        if frame_type is ContentBody and self._open_method is not None:
+            self._on_body(frame.value or b"")
+        elif (frame_type is ContentHeader or frame_type is DamagedHeader) and self._open_method is not None:
+            self._on_header(frame)
+        elif frame_type is commands.Basic.Deliver or frame_type is commands.Basic.Return:
+            self._open_method = frame
+        elif frame_type is commands.Basic.Ack or frame_type is commands.Basic.Nack:
+            self._channel.add_confirm(frame.delivery_tag, bool(frame.multiple), frame_type is commands.Basic.Ack)
         else:
-            self._pass(frame, item)
+            self._pass_to_library(frame, item)
 
-    def _pass(self, frame: Any, item: tuple[int, Any]) -> None:
+    def _pass_to_library(self, frame: Any, item: tuple[int, Any]) -> None:
         if type(frame) is commands.Channel.Close:
-            self._channel._ended(Closed("channel", frame.reply_code or 0, frame.reply_text or ""))
+            self._channel._mark_closed(CloseReason("channel", frame.reply_code or 0, frame.reply_text or ""))
         elif type(frame) is commands.Basic.Cancel:
-            told(self._channel.on_cancelled, frame.consumer_tag or "")
+            call_listener(self._channel.on_cancelled, frame.consumer_tag or "")
         self.put_nowait(item)
 
-    def _head(self, header: ContentHeader) -> None:
+    def _on_header(self, header: ContentHeader) -> None:
         self._header = header
-        self._parts = []
-        self._got = 0
+        self._body_parts = []
+        self._received_size = 0
         if not header.body_size:
-            self._complete(b"")
+            self._finish_message(b"")
 
-    def _body(self, part: bytes) -> None:
+    def _on_body(self, part: bytes) -> None:
         header = self._header
         assert header is not None
-        self._parts.append(part)
-        self._got += len(part)
-        if self._got >= header.body_size:
-            self._complete(self._parts[0] if len(self._parts) == 1 else b"".join(self._parts))
+        self._body_parts.append(part)
+        self._received_size += len(part)
+        if self._received_size >= header.body_size:
+            self._finish_message(self._body_parts[0] if len(self._body_parts) == 1 else b"".join(self._body_parts))
 
-    def _complete(self, body: bytes) -> None:
-        frame = self._want
+    def _finish_message(self, body: bytes) -> None:
+        """Pass on the delivery or return whose body is complete."""
+        frame = self._open_method
         header = self._header
-        self._want = None
+        self._open_method = None
         self._header = None
         assert header is not None
         if isinstance(frame, commands.Basic.Deliver):
-            self._channel.was_delivered(LibraryDelivery(frame.delivery_tag or 0, frame, header, body))
+            self._channel.add_delivery(LibraryDelivery(frame.delivery_tag or 0, frame, header, body))
         elif frame is not None:
             sequence = (header.properties.headers or {}).get(SEQUENCE_HEADER)
             if isinstance(header, DamagedHeader):
                 sequence = sequence_in(header_table(header.raw))
             returned = Returned(frame.reply_code or 0, frame.reply_text or "")
-            self._channel._was_returned(returned, sequence if isinstance(sequence, int) else None)
+            self._channel._on_return(returned, sequence if isinstance(sequence, int) else None)
 
 
 class LibraryChannel(BaseChannel):
+    """A `Channel` whose frames go through aiormq's reader and writer."""
+
     transport: ClassVar[Transport] = "aiormq"
     _connection: ServerConnection
 
     def __init__(self, connection: LibraryConnection, number: int, confirms: bool) -> None:
-        library = connection.library_channel(number, confirms)
+        library = connection.new_library_channel(number, confirms)
         super().__init__(connection, library, confirms)
         # The channel's reader task exists but has not run yet. Later it would wait for the old queue.
-        library.frames = _Frames(self)
-        self._queue = WriteQueue(connection.library.write_queue, connection.tasks, self._shut)
-        library.write_queue = cast("asyncio.Queue[ChannelFrame]", self._queue)
+        library.frames = _FrameQueue(self)
+        self._write_queue = WriteQueue(connection.library.write_queue, connection.tasks, self._on_library_close)
+        library.write_queue = cast("asyncio.Queue[ChannelFrame]", self._write_queue)
         self._inbox: list[RawDelivery] = []
-        self._out: list[bytes] = []
-        self._flushing: asyncio.Task[None] | None = None
-        self._scheduled = False
-        self._told_answers = False
+        self._write_buffer: list[bytes] = []
+        self._slow_flush_task: asyncio.Task[None] | None = None  # runs while aiormq's queue is full
+        self._is_flush_scheduled = False
+        self._is_notify_scheduled = False
 
     @property
     def inbox(self) -> list[RawDelivery]:
@@ -158,135 +162,144 @@ class LibraryChannel(BaseChannel):
 
     # Reading
 
-    def was_delivered(self, delivery: LibraryDelivery) -> None:
+    def add_delivery(self, delivery: LibraryDelivery) -> None:
         self.counters.deliveries += 1
         inbox = self._inbox
         inbox.append(delivery)
         if len(inbox) == 1 and self.closed is None:
-            told(self.on_delivery)
+            call_listener(self.on_delivery)
 
-    def was_confirmed(self, tag: int, multiple: bool, ok: bool) -> None:
-        self._confirmed(tag, multiple, ok)
-        if self.on_answers is not None and not self._told_answers:
-            self._told_answers = True
-            self._loop.call_soon(self._tell_answers)
+    def add_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        self._on_confirm(tag, multiple, is_ack)
+        if self.on_confirms is not None and not self._is_notify_scheduled:
+            self._is_notify_scheduled = True
+            self._loop.call_soon(self._notify_confirms)
 
-    def _tell_answers(self) -> None:
-        self._told_answers = False
-        told(self.on_answers)
+    def _notify_confirms(self) -> None:
+        self._is_notify_scheduled = False
+        call_listener(self.on_confirms)
 
     # Writing: one entry in aiormq's queue per iteration. The queue holds 10 entries.
 
     def _send(self, data: bytes) -> None:
-        self._out.append(data)
-        if not self._scheduled:
-            self._scheduled = True
+        self._write_buffer.append(data)
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        if self.closed is not None or not self._out:
-            self._out.clear()
-            self._scheduled = False
+        if self.closed is not None or not self._write_buffer:
+            self._write_buffer.clear()
+            self._is_flush_scheduled = False
             return
-        if self._confirms:
-            self._connection.look()  # the server only announces a block after a publish
+        if self._has_confirms:
+            self._connection.poll_library()  # the server only announces a block after a publish
         try:
-            self._queue.put_nowait(ChannelFrame(b"".join(self._out), False))
+            self._write_queue.put_nowait(ChannelFrame(b"".join(self._write_buffer), False))
         except asyncio.QueueFull:
             # Not in the next iteration, because the server may not read for long, and this would use all CPU.
-            self._flushing = self.tasks.spawn("writing frames", self._flush_slowly())
+            self._slow_flush_task = self.tasks.spawn("writing frames", self._flush_when_possible())
             return
         self.counters.writes += 1
-        self._out.clear()
-        self._scheduled = False
+        self._write_buffer.clear()
+        self._is_flush_scheduled = False
 
-    async def _flush_slowly(self) -> None:
-        # `_scheduled` stays true, so that nothing else is written and the order is kept.
-        while self._out and self.closed is None:
-            data = b"".join(self._out)
-            self._out.clear()
+    async def _flush_when_possible(self) -> None:
+        # `_is_flush_scheduled` stays true, so that nothing else is written and the order is kept.
+        while self._write_buffer and self.closed is None:
+            data = b"".join(self._write_buffer)
+            self._write_buffer.clear()
             self.counters.writes += 1
-            await self._queue.put(ChannelFrame(data, False))
-        self._scheduled = False
+            await self._write_queue.put(ChannelFrame(data, False))
+        self._is_flush_scheduled = False
 
-    async def _flushed(self) -> None:
-        if self._flushing is not None and not self._flushing.done():
-            await asyncio.wait({self._flushing})
-        if self._scheduled:
+    async def _flush_now(self) -> None:
+        if self._slow_flush_task is not None and not self._slow_flush_task.done():
+            await asyncio.wait({self._slow_flush_task})
+        if self._is_flush_scheduled:
             self._flush()
-        if self._flushing is not None and not self._flushing.done():
-            await asyncio.wait({self._flushing})
-        draining = self.tasks.call("flushing a channel", self._drained())
+        if self._slow_flush_task is not None and not self._slow_flush_task.done():
+            await asyncio.wait({self._slow_flush_task})
+        draining = self.tasks.call("flushing a channel", self._wait_until_sent())
         try:
-            await asyncio.wait((draining, self._when_closed), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((draining, self._closed_future), return_when=asyncio.FIRST_COMPLETED)
         finally:
             draining.cancel()
 
-    async def _drained(self) -> None:
-        """Everything before this entry has been sent."""
+    async def _wait_until_sent(self) -> None:
+        """Wait until aiormq has sent everything that is queued so far."""
         drained: asyncio.Future[None] = self._loop.create_future()
-        await self._queue.put(ChannelFrame(b"", False, drained))
+        await self._write_queue.put(ChannelFrame(b"", False, drained))
         await drained
 
     # Closing
 
-    def _shut(self) -> None:
+    def _on_library_close(self) -> None:
         """Called when aiormq writes a close."""
-        self._ended(Closed("local"))
+        self._mark_closed(CloseReason("local"))
 
-    def _ended(self, closed: Closed) -> None:
-        super()._ended(closed)
-        self._out.clear()
-        if self._flushing is not None:
-            self._flushing.cancel()
-        self._connection.forget(self.number, self)
+    def _mark_closed(self, closed: CloseReason) -> None:
+        super()._mark_closed(closed)
+        self._write_buffer.clear()
+        if self._slow_flush_task is not None:
+            self._slow_flush_task.cancel()
+        self._connection.forget_channel(self.number, self)
 
 
 class LibraryConnection(ServerConnection):
+    """A connection whose frames all go through aiormq."""
+
     transport: ClassVar[Transport] = "aiormq"
-    _backstop: asyncio.TimerHandle | None = None
+    _lost_timer: asyncio.TimerHandle | None = None  # marks the connection as lost if aiormq reports nothing
 
     def __init__(self, connection: aiormq.Connection, *arguments: Any, **options: Any) -> None:
         super().__init__(connection, *arguments, **options)
-        self._protocol.on_lost = self._socket_lost
-        connection.closing.add_done_callback(self._library_closed)
+        self._protocol.on_lost = self._on_socket_lost
+        connection.closing.add_done_callback(self._on_library_closed)
 
     def make_channel(self, number: int, confirms: bool) -> LibraryChannel:
         return LibraryChannel(self, number, confirms)
 
-    def _library_closed(self, closing: asyncio.Future[Any]) -> None:
+    def _on_library_closed(self, closing: asyncio.Future[Any]) -> None:
         if closing.cancelled():
-            self.lost("the library closed the connection")
+            self.mark_lost("the library closed the connection")
             return
         error = closing.exception()
         if error is None or isinstance(error, asyncio.CancelledError):
-            self.lost("the library closed the connection")  # also if the server stopped responding
+            self.mark_lost("the library closed the connection")  # also if the server stopped responding
         else:
-            self.end(reason(error))
+            self.mark_closed(close_reason_of(error))
 
-    def _socket_lost(self, text: str) -> None:
-        """aiormq may still have to read a close frame, which says more. It does so at once."""
-        if self._backstop is None:
-            self._lose_after(10, text)
+    def _on_socket_lost(self, text: str) -> None:
+        """Mark the connection as lost after half a second, unless aiormq reports a better reason first.
 
-    def _lose_after(self, steps: int, text: str) -> None:
-        """Wait in steps, so that one pause of this process does not use up aiormq's time."""
+        aiormq may still have to read a close frame, which says more. It does so at once.
+        """
+        if self._lost_timer is None:
+            self._mark_lost_after(10, text)
+
+    def _mark_lost_after(self, steps: int, text: str) -> None:
+        """Mark the connection as lost after `steps` short waits.
+
+        With one long wait, a suspension of this process could use up aiormq's time.
+        """
         if steps:
-            self._backstop = self._loop.call_later(0.05, self._lose_after, steps - 1, text)
+            self._lost_timer = self._loop.call_later(0.05, self._mark_lost_after, steps - 1, text)
         else:
-            self.lost(text)
+            self.mark_lost(text)
 
-    def end(self, closed: Closed) -> None:
-        super().end(closed)
-        if self._backstop is not None:
-            self._backstop.cancel()
+    def mark_closed(self, closed: CloseReason) -> None:
+        super().mark_closed(closed)
+        if self._lost_timer is not None:
+            self._lost_timer.cancel()
 
-    def look(self) -> None:
-        """Return whether the connection is blocked. aiormq only shows this by `ready`, which waits while it is
-        blocked."""
+    def poll_library(self) -> None:
+        """Update whether the connection is blocked. aiormq only shows this by `ready`, which waits while it
+        is blocked.
+        """
         ready = self.library.ready()
         try:
-            ready.send(None)
+            ready.send(None)  # runs the coroutine up to its first wait
         except StopIteration:
             self.set_blocked(False)
         else:

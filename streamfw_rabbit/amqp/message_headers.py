@@ -41,84 +41,96 @@ from streamfw.message import (
 
 from .channel import FieldValue, Properties
 
-KEY: Final = "x-streamfw-key"
+KEY_HEADER: Final = "x-streamfw-key"
 """The message's key."""
-ATTEMPT: Final = "x-streamfw-attempt"
+ATTEMPT_HEADER: Final = "x-streamfw-attempt"
 """The number of the next delivery. It only counts on messages from our own retry queues."""
-LEFT: Final = "x-streamfw-left"
-"""The remaining seconds of a pause that is longer than the retry queues support at once."""
-FROM: Final = "x-streamfw-from"
+REMAINING_DELAY_HEADER: Final = "x-streamfw-left"
+"""The remaining seconds of a delay that is longer than the retry queues support at once."""
+ROUTE_HEADER: Final = "x-streamfw-from"
 """The original exchange and routing key of a message that was published again."""
-LETTER_FROM: Final = "x-streamfw-letter-from"
-"""The same for a dead letter. Only a requeue makes it `FROM`, because others may publish the letter with a new key."""
-DETOURS: Final = "x-streamfw-detours"
-"""The `routes_before_detours` of a copy, which has no ``x-death``: lists of a queue, an exchange and a routing key."""
+DEAD_LETTER_ROUTE_HEADER: Final = "x-streamfw-letter-from"
+"""The same for a dead letter.
+
+Only a requeue makes it `ROUTE_HEADER`, because others may publish the dead letter with a new key.
+"""
+DETOURS_HEADER: Final = "x-streamfw-detours"
+"""The `routes_before_detours` of a copy, which has no ``x-death``: lists of a queue, an exchange and a routing key.
+
+A *detour* is a trip on which the server dead-letters a message, which then comes back to its queue.
+"""
 CC: Final = "CC"
 """Further routing keys of a message. The server also routes its dead letter by them."""
-ORDER: Final = "x-streamfw-order"
+ORDER_HEADER: Final = "x-streamfw-order"
 """The names of all headers in their order, as a list in JSON, because streams do not keep lists."""
 
-_RESERVED: Final = re.compile(
+_RESERVED_NAME: Final = re.compile(
     r"x-streamfw-.*|x-death|x-(first|last)-death-.*|x-delivery-count|x-acquired-count|x-stream-offset|B?CC", re.DOTALL
 )
-_COPIED: Final = (KEY, ORDER, FROM, LETTER_FROM)
-_NATIVE: Final = (CONTENT_TYPE, CORRELATION_ID, REPLY_TO)
-_LONGEST: Final = 255
-_PERSISTENT: Final = 2
+_KEPT_IN_COPIES: Final = (KEY_HEADER, ORDER_HEADER, ROUTE_HEADER, DEAD_LETTER_ROUTE_HEADER)
+_PROPERTY_HEADERS: Final = (CONTENT_TYPE, CORRELATION_ID, REPLY_TO)  # carried as AMQP properties
+_MAX_PROPERTY_BYTES: Final = 255
+_PERSISTENT: Final = 2  # AMQP's delivery mode
 
 
 def is_reserved(name: str) -> bool:
     """Return whether a header of that name belongs to streamfw or to the server."""
-    return name[:1] in "xBC" and _RESERVED.fullmatch(name) is not None
+    return name[:1] in "xBC" and _RESERVED_NAME.fullmatch(name) is not None
 
 
-def properties_of(message: Outgoing, stamp: int, priority: int | None) -> Properties:
-    """Return the properties of a message to publish. `stamp`: seconds since 1970.
+def properties_of(message: Outgoing, timestamp: int, priority: int | None) -> Properties:
+    """Return the properties of a message to publish. `timestamp`: seconds since 1970.
 
     Raises `ValueError` if something cannot be encoded.
     """
     properties = Properties(
-        delivery_mode=_PERSISTENT, message_id=message.message_id, timestamp=stamp, priority=priority
+        delivery_mode=_PERSISTENT, message_id=message.message_id, timestamp=timestamp, priority=priority
     )
     table: dict[str, FieldValue] = {}
     if message.headers is not NO_HEADERS:
-        _fill(properties, table, message.headers.pairs)
+        _add_headers(properties, table, message.headers.pairs)
     if message.key is not None:
-        table[KEY] = message.key if message.key.isascii() else _bytes_of(message.key)
+        table[KEY_HEADER] = message.key if message.key.isascii() else _encode_key(message.key)
     if table:
         properties.raw_headers = table
     return properties
 
 
-def _fill(properties: Properties, table: dict[str, FieldValue], pairs: Iterable[tuple[str, bytes | None]]) -> None:
-    expected = 0  # the first property header that may follow in sorted order
-    last = ""
-    ordered = True
+def _add_headers(
+    properties: Properties, table: dict[str, FieldValue], pairs: Iterable[tuple[str, bytes | None]]
+) -> None:
+    """Put each header into its property or into `table`.
+
+    Add `ORDER_HEADER` if a reader would get them in another order.
+    """
+    next_property = 0  # the first property header that may follow in sorted order
+    previous_name = ""
+    is_sorted = True
     seen = set()
     for name, value in pairs:
         if name in seen:
             raise ValueError(f"header {name!r} comes twice: RabbitMQ has each name once")
         seen.add(name)
-        if name in _NATIVE and (text := _native_text(value)) is not None:
-            place = _NATIVE.index(name)
-            ordered = ordered and place >= expected
-            expected = place + 1
+        if name in _PROPERTY_HEADERS and (text := _property_text(value)) is not None:
+            index = _PROPERTY_HEADERS.index(name)
+            is_sorted = is_sorted and index >= next_property
+            next_property = index + 1
             setattr(properties, name.replace("-", "_"), text)
             continue
         if name == ROUTING_KEY:
             continue
         if is_reserved(name):
             raise ValueError(f"header {name!r}: this name is the server's or ours, and is not carried for others")
-        ordered = ordered and not expected and last <= name
-        last = name
+        is_sorted = is_sorted and not next_property and previous_name <= name
+        previous_name = name
         table[name] = value
-    if not ordered:
-        table[ORDER] = msgspec.json.encode([name for name, _ in pairs])
+    if not is_sorted:
+        table[ORDER_HEADER] = msgspec.json.encode([name for name, _ in pairs])
 
 
-def _native_text(value: bytes | None) -> str | None:
+def _property_text(value: bytes | None) -> str | None:
     """Return a header's value as the text of a property, or None if a property cannot hold it."""
-    if not value or len(value) > _LONGEST:
+    if not value or len(value) > _MAX_PROPERTY_BYTES:
         return None
     try:
         return value.decode()
@@ -126,7 +138,7 @@ def _native_text(value: bytes | None) -> str | None:
         return None
 
 
-def _bytes_of(key: str) -> bytes:
+def _encode_key(key: str) -> bytes:
     """Return the bytes of a key. Surrogate escapes become the original bytes again."""
     try:
         return key.encode("utf-8", "surrogateescape")
@@ -136,7 +148,7 @@ def _bytes_of(key: str) -> bytes:
 
 def key_of(table: Mapping[str, FieldValue]) -> str | None:
     """Return the key that the publisher gave. Bytes that are not UTF-8 become surrogate escapes."""
-    value = table.get(KEY)
+    value = table.get(KEY_HEADER)
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     return value if isinstance(value, str) else None
@@ -150,21 +162,21 @@ def visible_headers(properties: Properties) -> Headers:
     try:
         table = properties.headers
     except ValueError as error:
-        return malformed(error)
+        return malformed_headers(error)
     pairs = [(name, as_bytes(value)) for name, value in table.items() if not is_reserved(name)]
     # A header that is in both places appears once, because a dead letter could not carry it twice.
-    pairs += [native for native in _natives(properties) if native[0] not in table]
-    if ORDER in table:
-        places = _places(table[ORDER])
-        pairs.sort(key=lambda pair: places.get(pair[0], len(places)))
+    pairs += [pair for pair in _property_headers(properties) if pair[0] not in table]
+    if ORDER_HEADER in table:
+        positions = _positions_by_name(table[ORDER_HEADER])
+        pairs.sort(key=lambda pair: positions.get(pair[0], len(positions)))
     if "x-death" not in table:
         return Headers.of(tuple(pairs)) if pairs else NO_HEADERS
-    if _of_the_limit(table):  # a dead letter has no deadline
+    if _delivery_limit_headers(table):  # a dead letter has no deadline
         pairs = [pair for pair in pairs if pair[0] not in (DUE, EXPIRES)]
-    return Headers.of((*pairs, *_of_the_limit(table)))
+    return Headers.of((*pairs, *_delivery_limit_headers(table)))
 
 
-def with_expiration(properties: Properties, in_stream: bool = False) -> dict[str, FieldValue]:
+def add_expiration_header(properties: Properties, in_stream: bool = False) -> dict[str, FieldValue]:
     """Add AMQP's ``expiration`` to the table as our deadline, which copies keep. Return the table.
 
     It counts from the timestamp. A queue delivers no expired message (https://www.rabbitmq.com/docs/ttl), so it counts
@@ -180,30 +192,30 @@ def with_expiration(properties: Properties, in_stream: bool = False) -> dict[str
     table = {**table, EXPIRES: str(seconds)}
     if not in_stream:
         table[DUE] = f"{due if now - seconds < due < now else now:.3f}"
-    # As it comes back in a copy.
+    # Sorted, as the table of a copy comes back from the server.
     table = {name: table[name] for name in sorted(table)}
     properties.raw_headers = table
     return table
 
 
-def _places(order: FieldValue) -> dict[str, int]:
+def _positions_by_name(order: FieldValue) -> dict[str, int]:
     """Return the position of each name, or nothing if the stored order is not valid."""
     try:
         names = msgspec.json.decode(order if isinstance(order, str | bytes) else b"", type=list[str])
     except msgspec.MsgspecError:
         return {}
-    return {name: place for place, name in enumerate(names)}
+    return {name: position for position, name in enumerate(names)}
 
 
-def malformed(error: ValueError) -> Headers:
+def malformed_headers(error: ValueError) -> Headers:
     """Return replacement headers for a message whose properties cannot be read. They say what is wrong. The message can
     still be handled or dead-lettered."""
     return Headers.of((("malformed-properties", str(error).encode(errors="replace")),))
 
 
-def _natives(properties: Properties) -> list[tuple[str, bytes | None]]:
-    given = (properties.content_type, properties.correlation_id, properties.reply_to)
-    return [(name, value.encode()) for name, value in zip(_NATIVE, given, strict=True) if value]
+def _property_headers(properties: Properties) -> list[tuple[str, bytes | None]]:
+    values = (properties.content_type, properties.correlation_id, properties.reply_to)
+    return [(name, value.encode()) for name, value in zip(_PROPERTY_HEADERS, values, strict=True) if value]
 
 
 def as_bytes(value: FieldValue) -> bytes | None:
@@ -220,14 +232,14 @@ def as_bytes(value: FieldValue) -> bytes | None:
         return value.isoformat().encode()
     if isinstance(value, int | float | Decimal):
         return str(value).encode()
-    return msgspec.json.encode(value, enc_hook=_json)
+    return msgspec.json.encode(value, enc_hook=_json_fallback)
 
 
-def _json(value: object) -> object:
+def _json_fallback(value: object) -> object:
     return int(value) if isinstance(value, int) else str(value)
 
 
-def put_aside_by(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:
+def latest_death(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:
     """Return the queue from which the server itself has removed a message, and the reason: ``delivery_limit``,
     ``expired``, ``maxlen`` or ``rejected`` (https://www.rabbitmq.com/docs/dlx). None if it has not.
 
@@ -238,15 +250,15 @@ def put_aside_by(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:
     if not isinstance(latest, dict):
         return None
     queue = latest.get("queue")
-    why = latest.get("reason")
-    return (queue, why) if isinstance(queue, str) and isinstance(why, str) else None
+    reason = latest.get("reason")
+    return (queue, reason) if isinstance(queue, str) and isinstance(reason, str) else None
 
 
 def stored_route(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:
-    """Return the exchange and routing key in the header `FROM`, if the table has a valid one."""
-    told = table.get(FROM)
-    if isinstance(told, list) and len(told) == 2:
-        return str(told[0]), str(told[1])
+    """Return the exchange and routing key in the header `ROUTE_HEADER`, if the table has a valid one."""
+    route = table.get(ROUTE_HEADER)
+    if isinstance(route, list) and len(route) == 2:
+        return str(route[0]), str(route[1])
     return None
 
 
@@ -254,22 +266,24 @@ def routes_before_detours(table: Mapping[str, FieldValue], is_direct: bool = Fal
     """Return the exchange and routing key by which a message first reached each queue that has dead-lettered it.
 
     ``x-death`` has one entry per queue and reason, with the route of the first such event. The entry of the latest
-    event comes first (https://www.rabbitmq.com/docs/dlx). Since a message has got `FROM`, no detour changes its route.
+    event comes first (https://www.rabbitmq.com/docs/dlx). Once a message has `ROUTE_HEADER`, no detour changes its
+    route.
 
-    `is_direct`: the message came by the default exchange, as a letter does that a shovel has moved back.
+    `is_direct`: the message came by the default exchange, as a dead letter does that a shovel has moved back.
     """
     routes: dict[str, tuple[str, str]] = {}
     first_death = table.get("x-first-death-queue"), table.get("x-first-death-reason")
-    deaths = [] if FROM in table else _list_in(table, "x-death")
+    deaths = [] if ROUTE_HEADER in table else _list_in(table, "x-death")
     for death in reversed(deaths):
         match death:
             case {"queue": str(queue), "reason": reason, "exchange": str(exchange), "routing-keys": [str(key), *_]}:
                 if queue not in routes or (queue, reason) == first_death:
                     routes[queue] = exchange, key
-    match table.get(ORIGIN), table.get(LETTER_FROM):
-        case str(queue), [str(exchange), str(key)] if deaths or is_direct:  # our own letter, which others passed on
+    match table.get(ORIGIN), table.get(DEAD_LETTER_ROUTE_HEADER):
+        # Our own dead letter, which others passed on.
+        case str(queue), [str(exchange), str(key)] if deaths or is_direct:
             routes[queue] = exchange, key
-    for stored in _list_in(table, DETOURS):
+    for stored in _list_in(table, DETOURS_HEADER):
         match stored:
             case [str(queue), str(exchange), str(key)]:
                 routes[queue] = exchange, key
@@ -282,52 +296,55 @@ def _list_in(table: Mapping[str, FieldValue], name: str) -> list[FieldValue]:
 
 
 def detour_header(table: Mapping[str, FieldValue], is_direct: bool = False) -> dict[str, FieldValue]:
-    """Return the header `DETOURS` for a copy of a message, if the message has made a detour."""
+    """Return the header `DETOURS_HEADER` for a copy of a message, if the message has made a detour."""
     routes = routes_before_detours(table, is_direct)
-    return {DETOURS: [[queue, *route] for queue, route in routes.items()]} if routes else {}
+    return {DETOURS_HEADER: [[queue, *route] for queue, route in routes.items()]} if routes else {}
 
 
-def first_route(table: Mapping[str, FieldValue]) -> dict[str, FieldValue]:
-    """Return the header `FROM` for the requeue of a letter, unless the letter has one."""
-    if LETTER_FROM in table:
-        return {FROM: table[LETTER_FROM]}
+def route_header_for_requeue(table: Mapping[str, FieldValue]) -> dict[str, FieldValue]:
+    """Return the header `ROUTE_HEADER` for the requeue of a dead letter, unless it has one."""
+    if DEAD_LETTER_ROUTE_HEADER in table:
+        return {ROUTE_HEADER: table[DEAD_LETTER_ROUTE_HEADER]}
     deaths = table.get("x-death")
     latest = deaths[0] if isinstance(deaths, list) and deaths else None
-    if FROM in table or not isinstance(latest, dict):
+    if ROUTE_HEADER in table or not isinstance(latest, dict):
         return {}
     exchange = latest.get("exchange")
     keys = latest.get("routing-keys")
-    return {FROM: [exchange, keys[0]]} if isinstance(keys, list) and keys else {}
+    return {ROUTE_HEADER: [exchange, keys[0]]} if isinstance(keys, list) and keys else {}
 
 
-_LIMIT: Final = "delivery_limit"
-_TOLD: Final = {
-    _LIMIT: "delivered it as often as its delivery limit allows, and nobody settled it",
+_DELIVERY_LIMIT_REASON: Final = "delivery_limit"
+_TEXT_BY_REASON: Final = {
+    _DELIVERY_LIMIT_REASON: "delivered it as often as its delivery limit allows, and nobody settled it",
     "expired": "held it for as long as it may live",
     "maxlen": "was full",
     "rejected": "had it rejected by a consumer",
 }
 
 
-def told_by_server(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:
+def server_dead_letter_headers(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:
     """Return the headers of a dead letter that the server created, with its origin and reason."""
-    found = put_aside_by(table)
-    if found is None or ERROR in table:
+    death = latest_death(table)
+    if death is None or ERROR in table:
         return []
-    queue, why = found
+    queue, reason = death
     origin = [] if ORIGIN in table else [(ORIGIN, queue.encode())]
-    return [*origin, *_error(queue, why)]
+    return [*origin, *_error_headers(queue, reason)]
 
 
-def _error(queue: str, why: str) -> list[tuple[str, bytes]]:
-    told = f"queue {queue!r} {_TOLD.get(why, f'put it aside ({why})')}"
-    return [(ERROR, told.encode()), (ERROR_TYPE, why.title().replace("_", "").encode())]
+def _error_headers(queue: str, reason: str) -> list[tuple[str, bytes]]:
+    text = f"queue {queue!r} {_TEXT_BY_REASON.get(reason, f'put it aside ({reason})')}"
+    return [(ERROR, text.encode()), (ERROR_TYPE, reason.title().replace("_", "").encode())]
 
 
-def _of_the_limit(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:
-    """Of all messages that a subscriber may receive, only those with this reason are certainly dead letters."""
-    found = put_aside_by(table)
-    return [] if found is None or found[1] != _LIMIT or ERROR in table else _error(*found)
+def _delivery_limit_headers(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:
+    """Return the error headers of a message that the server has dead-lettered at its delivery limit, else nothing.
+
+    Of all messages that a subscriber may receive, only those with this reason are certainly dead letters.
+    """
+    death = latest_death(table)
+    return [] if death is None or death[1] != _DELIVERY_LIMIT_REASON or ERROR in table else _error_headers(*death)
 
 
 def times_returned(properties: Properties) -> int:
@@ -339,20 +356,20 @@ def times_returned(properties: Properties) -> int:
 # Publishing again
 
 
-def copied(properties: Properties, table: Mapping[str, FieldValue]) -> Properties:
-    """Return the properties for publishing a message again. `table` has our own headers.
+def properties_for_copy(properties: Properties, own_headers: Mapping[str, FieldValue]) -> Properties:
+    """Return the properties for publishing a message again. `own_headers` has our own headers.
 
     The sender's other headers stay unchanged, and the server's information about a dead letter becomes ordinary
     headers. Time to live and user id are left out: the message could expire too early, and the user id must be the
     publisher's.
     """
     try:
-        theirs = properties.headers
+        original = properties.headers
     except ValueError:
-        theirs = {}
-    kept = {name: value for name, value in theirs.items() if not is_reserved(name) or name in _COPIED}
+        original = {}
+    kept = {name: value for name, value in original.items() if not is_reserved(name) or name in _KEPT_IN_COPIES}
     return Properties(
-        raw_headers=kept | detour_header(theirs) | dict(_of_the_limit(theirs)) | dict(table),
+        raw_headers=kept | detour_header(original) | dict(_delivery_limit_headers(original)) | dict(own_headers),
         content_type=properties.content_type,
         content_encoding=properties.content_encoding,
         delivery_mode=_PERSISTENT,

@@ -15,8 +15,8 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 from . import field_tables as _tables
 from .channel import FieldValue, Properties
 
-# Flag, name and type: short string, octet, timestamp or table.
-_BITS: Final = (
+# Flag, name and type code: "s" short string, "o" octet, "T" timestamp, "F" table.
+_PROPERTY_FIELDS: Final = (
     (0x8000, "content_type", "s"),
     (0x4000, "content_encoding", "s"),
     (0x2000, "raw_headers", "F"),
@@ -32,65 +32,70 @@ _BITS: Final = (
     (0x0008, "app_id", "s"),
 )
 _CLUSTER_ID: Final = 0x0004  # reserved since 0-9-1; it is the last one, so it can be ignored
-_Plan: TypeAlias = "tuple[int, tuple[tuple[str, str], ...]]"
-_plans: dict[int, _Plan] = {}
+# Where the values begin, and the name and type code of each property that is present.
+_Layout: TypeAlias = "tuple[int, tuple[tuple[str, str], ...]]"
+_layouts_by_flags: dict[int, _Layout] = {}
 _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
-_SECONDS: Final = struct.Struct(">q")
+_INT64: Final = struct.Struct(">q")
 # A process uses few different values. Message ids are not cached.
-_common: Callable[[str], bytes] = lru_cache(1024)(_tables.short_string)
+_cached_short_string: Callable[[str], bytes] = lru_cache(1024)(_tables.encode_short_string)
 
 
-def decode(data: bytes, *, hide: bool = True) -> Properties:
-    """Decode properties from their flags on. The header table stays encoded (see `Properties.headers`). With `hide`,
-    `SEQUENCE_HEADER` is removed if it is at the end. Raises `ValueError`."""
+def decode(data: bytes, *, hide_sequence: bool = True) -> Properties:
+    """Decode properties from their flags on.
+
+    The header table stays encoded (see `Properties.headers`). With `hide_sequence`, `SEQUENCE_HEADER` is removed if it
+    is at the end. Raises `ValueError`.
+    """
     try:
         flags = data[0] << 8 | data[1]
-        at, plan = _plans.get(flags) or _planned(flags, data)
+        offset, fields = _layouts_by_flags.get(flags) or _layout_of(flags, data)
         values: dict[str, Any] = {}
-        for name, kind in plan:
-            if kind == "s":
-                end = at + 1 + data[at]
+        for name, type_code in fields:
+            if type_code == "s":
+                end = offset + 1 + data[offset]
                 try:
-                    values[name] = data[at + 1 : end].decode()
+                    values[name] = data[offset + 1 : end].decode()
                 except UnicodeDecodeError:
-                    values[name] = _tables.escaped(data[at + 1 : end])
-            elif kind == "o":
-                end = at + 1
-                values[name] = data[at]
-            elif kind == "F":
-                end = at + 4 + _LENGTH.unpack_from(data, at)[0]
-                table = data[at + 4 : end]
-                if hide and table.endswith(_tables.sequence_entry, 0, -8):
-                    table = table[: -_tables.ENTRY_SIZE]
+                    values[name] = _tables.decode_with_escapes(data[offset + 1 : end])
+            elif type_code == "o":
+                end = offset + 1
+                values[name] = data[offset]
+            elif type_code == "F":
+                end = offset + 4 + _LENGTH.unpack_from(data, offset)[0]
+                table = data[offset + 4 : end]
+                if hide_sequence and table.endswith(_tables.SEQUENCE_ENTRY_PREFIX, 0, -8):
+                    table = table[: -_tables.SEQUENCE_ENTRY_SIZE]
                 values[name] = table or None
             else:
-                end = at + 8
-                values[name] = _tables.seconds(_SECONDS.unpack_from(data, at)[0])
-            at = end
+                end = offset + 8
+                values[name] = _tables.timestamp_to_seconds(_INT64.unpack_from(data, offset)[0])
+            offset = end
     except (IndexError, struct.error) as error:
         raise ValueError(f"malformed message properties ({error}): {data[:60]!r}") from None
-    if at > len(data):
+    if offset > len(data):
         raise ValueError(f"malformed message properties (they end early): {data[:60]!r}")
     return Properties(**values)
 
 
-def _planned(flags: int, data: bytes) -> _Plan:
-    plan = tuple((name, kind) for bit, name, kind in _BITS if flags & bit)
-    at = 2
+def _layout_of(flags: int, data: bytes) -> _Layout:
+    """Return the layout of properties with these flags. It is cached, unless more flags follow."""
+    fields = tuple((name, type_code) for bit, name, type_code in _PROPERTY_FIELDS if flags & bit)
+    offset = 2
     if flags & 1:  # more flags follow, which 0-9-1 does not use
-        while data[at + 1] & 1:
-            at += 2
-        return at + 2, plan
-    _plans[flags] = at, plan
-    return at, plan
+        while data[offset + 1] & 1:
+            offset += 2
+        return offset + 2, fields
+    _layouts_by_flags[flags] = offset, fields
+    return offset, fields
 
 
 def header_table(data: bytes) -> bytes:
     """Return the encoded header table without its length. Empty if there is none, or if the properties are
     malformed."""
     try:
-        raw = decode(data, hide=False).raw_headers
+        raw = decode(data, hide_sequence=False).raw_headers
     except ValueError:
         return b""
     return raw if isinstance(raw, bytes) else b""
@@ -101,58 +106,60 @@ def encode(properties: Properties, sequence: int | None = None) -> bytes:
 
     Raises `ValueError` or `TypeError` if AMQP cannot hold them.
     """
-    p = properties
+    props = properties
     flags = 0
-    parts = [b""]
-    if p.content_type:
+    parts = [b""]  # the first part becomes the flags
+    if props.content_type:
         flags |= 0x8000
-        parts.append(_common(p.content_type))
-    if p.content_encoding:
+        parts.append(_cached_short_string(props.content_type))
+    if props.content_encoding:
         flags |= 0x4000
-        parts.append(_common(p.content_encoding))
-    table = _table(p.raw_headers) if p.raw_headers else b""
+        parts.append(_cached_short_string(props.content_encoding))
+    table = _encode_headers(props.raw_headers) if props.raw_headers else b""
     if sequence is not None:
-        table += _tables.sequence_entry + _SECONDS.pack(sequence)
+        table += _tables.SEQUENCE_ENTRY_PREFIX + _INT64.pack(sequence)
     if table:
         flags |= 0x2000
         parts += (_LENGTH.pack(len(table)), table)
-    if p.delivery_mode is not None:
+    if props.delivery_mode is not None:
         flags |= 0x1000
-        parts.append(_octet("delivery_mode", p.delivery_mode))
-    if p.priority is not None:
+        parts.append(_encode_octet("delivery_mode", props.delivery_mode))
+    if props.priority is not None:
         flags |= 0x0800
-        parts.append(_octet("priority", p.priority))
-    if p.correlation_id:
+        parts.append(_encode_octet("priority", props.priority))
+    if props.correlation_id:
         flags |= 0x0400
-        parts.append(_tables.short_string(p.correlation_id))
-    if p.reply_to:
+        parts.append(_tables.encode_short_string(props.correlation_id))
+    if props.reply_to:
         flags |= 0x0200
-        parts.append(_common(p.reply_to))
-    if p.expiration:
+        parts.append(_cached_short_string(props.reply_to))
+    if props.expiration:
         flags |= 0x0100
-        parts.append(_tables.short_string(p.expiration))
-    if p.message_id:
+        parts.append(_tables.encode_short_string(props.expiration))
+    if props.message_id:
         flags |= 0x0080
-        parts.append(_tables.short_string(p.message_id))
-    if p.timestamp is not None:
+        parts.append(_tables.encode_short_string(props.message_id))
+    if props.timestamp is not None:
         flags |= 0x0040
-        parts.append(_timestamp(p.timestamp))
-    if p.message_type or p.user_id or p.app_id:
-        flags |= _rare(p, parts)
+        parts.append(_encode_timestamp(props.timestamp))
+    if props.message_type or props.user_id or props.app_id:
+        flags |= _append_rare(props, parts)
     parts[0] = _FLAGS.pack(flags)
     return b"".join(parts)
 
 
-def _rare(p: Properties, parts: list[bytes]) -> int:
+def _append_rare(properties: Properties, parts: list[bytes]) -> int:
+    """Append the rarely used properties to `parts`, and return their flags."""
     flags = 0
-    for bit, value in ((0x0020, p.message_type), (0x0010, p.user_id), (0x0008, p.app_id)):
+    for bit, value in ((0x0020, properties.message_type), (0x0010, properties.user_id), (0x0008, properties.app_id)):
         if value:
             flags |= bit
-            parts.append(_common(value))
+            parts.append(_cached_short_string(value))
     return flags
 
 
-def _table(raw: bytes | dict[str, Any]) -> bytes:
+def _encode_headers(raw: bytes | dict[str, Any]) -> bytes:
+    """Return a header table in encoded form, without `SEQUENCE_HEADER`."""
     if not isinstance(raw, bytes):
         if _tables.SEQUENCE_HEADER in raw:  # of two entries with one name, the server (4.0) keeps the first
             raw = {name: value for name, value in raw.items() if name != _tables.SEQUENCE_HEADER}
@@ -160,15 +167,15 @@ def _table(raw: bytes | dict[str, Any]) -> bytes:
     return _tables.without_sequence(raw)
 
 
-def _octet(name: str, value: int) -> bytes:
+def _encode_octet(name: str, value: int) -> bytes:
     if not 0 <= value <= 255:
         raise ValueError(f"{name}={value} is beyond 8 bits")
     return bytes((value,))
 
 
-def _timestamp(value: float) -> bytes:
+def _encode_timestamp(value: float) -> bytes:
     try:
-        return _SECONDS.pack(int(value))
+        return _INT64.pack(int(value))
     except (struct.error, OverflowError, ValueError):
         raise ValueError(f"timestamp={value!r} is not a number of seconds since 1970") from None
 
@@ -180,27 +187,30 @@ class LibraryProperties(Protocol):
     timestamp: Any
 
 
-_SAME: Final = tuple(name for _, name, kind in _BITS if kind in "so")
+_UNCONVERTED_NAMES: Final = tuple(name for _, name, type_code in _PROPERTY_FIELDS if type_code in "so")
 
 
-def _unsigned(value: FieldValue) -> FieldValue:
-    """pamqp reads a decimal's 32 bits with a sign. Our decoder does not, and our encoder refuses a negative decimal."""
+def _with_unsigned_decimals(value: FieldValue) -> FieldValue:
+    """Return a value from pamqp with its decimals read as unsigned.
+
+    pamqp reads a decimal's 32 bits with a sign. Our decoder does not, and our encoder refuses a negative decimal.
+    """
     if isinstance(value, Decimal) and value < 0:
         return value + Decimal(2**32).scaleb(cast("int", value.as_tuple().exponent))
     if isinstance(value, dict):
-        return {name: _unsigned(inner) for name, inner in value.items()}
+        return {name: _with_unsigned_decimals(inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [_unsigned(inner) for inner in value]
+        return [_with_unsigned_decimals(inner) for inner in value]
     return value
 
 
-def from_library(theirs: object) -> Properties:
+def from_library(library_properties: object) -> Properties:
     """Convert properties that pamqp has decoded."""
-    known = cast("LibraryProperties", theirs)
-    headers = {name: _unsigned(value) for name, value in (known.headers or {}).items()}
+    typed = cast("LibraryProperties", library_properties)
+    headers = {name: _with_unsigned_decimals(value) for name, value in (typed.headers or {}).items()}
     headers.pop(_tables.SEQUENCE_HEADER, None)
-    stamp = known.timestamp
-    properties = Properties(raw_headers=headers or None, timestamp=None if stamp is None else stamp.timestamp())
-    for name in _SAME:
-        setattr(properties, name, getattr(theirs, name))
+    timestamp = typed.timestamp
+    properties = Properties(raw_headers=headers or None, timestamp=None if timestamp is None else timestamp.timestamp())
+    for name in _UNCONVERTED_NAMES:
+        setattr(properties, name, getattr(library_properties, name))
     return properties

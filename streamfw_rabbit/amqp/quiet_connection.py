@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 import aiormq
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw_rabbit.errors import DRIVER_ERRORS
 
 from .frame_reader import FrameReader
@@ -27,29 +27,33 @@ class QuietConnection(aiormq.Connection):
     owner: Supervisor
 
     async def _Connection__reader(self, frame_receiver: Any) -> None:
-        _filter.readers.add(asyncio.current_task())
+        """Run aiormq's private read loop (hence the mangled name) with our `FrameReader`."""
+        _log_filter.reader_tasks.add(asyncio.current_task())
         await super()._Connection__reader(FrameReader(frame_receiver.reader))  # type: ignore[misc]
 
     def _on_reader_done(self, task: asyncio.Task[Any]) -> None:
+        """Report an unexpected error of the reader, and keep aiormq from logging the end of the connection."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, DRIVER_ERRORS):
-            self.owner.repeat("reading from RabbitMQ", partial(_report, [error]), retry=1.0)
-        _filter.ours = True  # this record does not name its connection
+            self.owner.repeat("reading from RabbitMQ", partial(_raise_once, [error]), retry=1.0)
+        _log_filter.is_in_our_callback = True  # this record does not name its connection
         try:
             super()._on_reader_done(task)
         finally:
-            _filter.ours = False
+            _log_filter.is_in_our_callback = False
 
 
-async def _report(errors: list[BaseException]) -> Pause:
+async def _raise_once(errors: list[BaseException]) -> StepResult:
     """Fail once, for the log and for health. The app goes on, because the connection is replaced."""
     if errors:
         raise errors.pop()
     return DONE
 
 
-class _Filter(logging.Filter):
-    TOLD = (
+class _AiormqLogFilter(logging.Filter):
+    """Drops aiormq's records about our connections, and keeps those about any other."""
+
+    REPORTED_BY_US = (
         'Unexpected connection close from remote "%s", Connection.Close(reply_code=%r, reply_text=%r)',
         "Connection %r was blocked by: %r",
         "Connection %r was unblocked",
@@ -57,26 +61,27 @@ class _Filter(logging.Filter):
         "Consumer %r cancelled by the broker on %r",
     )
 
-    LATE = "Got frame for closed channel %d: %r"  # frames for a channel that we have just closed
+    LATE_FRAME = "Got frame for closed channel %d: %r"  # frames for a channel that we have just closed
 
-    ours = False
+    is_in_our_callback = False  # true while aiormq handles the end of one of our readers
 
     def __init__(self) -> None:
         super().__init__()
-        self.readers: WeakSet[asyncio.Task[Any] | None] = WeakSet()
+        self.reader_tasks: WeakSet[asyncio.Task[Any] | None] = WeakSet()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if record.msg == self.LATE:
-            return asyncio.current_task() not in self.readers
-        if self.ours:
+        if record.msg == self.LATE_FRAME:
+            return asyncio.current_task() not in self.reader_tasks
+        if self.is_in_our_callback:
             return record.levelno < logging.WARNING
-        return record.msg not in self.TOLD or not any(map(_is_ours, record.args or ()))
+        return record.msg not in self.REPORTED_BY_US or not any(map(_is_our_connection, record.args or ()))
 
 
-def _is_ours(argument: object) -> bool:
+def _is_our_connection(argument: object) -> bool:
+    """Return whether an argument of a log record is a `QuietConnection`, or a channel of one."""
     return isinstance(getattr(argument, "connection", argument), QuietConnection)
 
 
-_filter = _Filter()
+_log_filter = _AiormqLogFilter()
 for _module in ("connection", "channel"):
-    logging.getLogger(f"aiormq.{_module}").addFilter(_filter)
+    logging.getLogger(f"aiormq.{_module}").addFilter(_log_filter)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from streamfw.brokerkit.refreshing import keep_fresh
+from streamfw.brokerkit.refreshing import start_secret_refresh
 from streamfw.brokerkit.secrets import Secret
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed
@@ -15,15 +15,18 @@ from .connection import ServerConnection
 log = logging.getLogger("streamfw.rabbit")
 
 
-def keep_renewing(connection: ServerConnection, secret: Secret, sent: str, every: float) -> None:
-    """See `keep_fresh`. A server that refuses the secret closes the connection, and the supervisor reports that."""
+def keep_secret_fresh(connection: ServerConnection, secret: Secret, sent_secret: str, interval: float) -> None:
+    """Send a changed secret to an open connection (``update-secret``), because a token's rights end when it expires.
+
+    See `start_secret_refresh`. A server that refuses the secret closes the connection, and the supervisor reports that.
+    """
 
     async def send(current: str) -> None:
         try:
             await connection.library.update_secret(current, reason="the secret has changed")
         except DRIVER_ERRORS:
-            raise BrokerClosed(f"the connection to {connection.where} has ended") from None
+            raise BrokerClosed(f"the connection to {connection.address} has ended") from None
 
-    trouble = Trouble(log, f"renewing the secret for RabbitMQ at {connection.where}")
-    task = keep_fresh(connection.tasks, secret, sent, every, send, trouble)
+    trouble = Trouble(log, f"renewing the secret for RabbitMQ at {connection.address}")
+    task = start_secret_refresh(connection.tasks, secret, sent_secret, interval, send, trouble)
     connection.ended.add_done_callback(lambda _: task.cancel())

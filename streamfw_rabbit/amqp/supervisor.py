@@ -1,20 +1,21 @@
 """Keeps a connection to RabbitMQ up, and replaces it when it ends.
 
 Theory of operation
-    `ConnectionSupervisor` works from `start` to `close`. Its task connects, waits until the connection ends, tells its
-    listeners, and connects again. It restores nothing. Users of the lost connection are told (by `Channel.on_closed`,
-    or as a listener). They ask `connected` for the next one and set up what they need, in their own order.
+    `ConnectionSupervisor` works from `start` to `close`. Its task connects, waits until the connection ends, notifies
+    its listeners, and connects again. It restores nothing. Users of the lost connection are notified (by
+    `Channel.on_closed`, or as a listener). They call `connected` for the next one and set up what they need, in their
+    own order.
 
     Between attempts it waits for a random time, up to a fifth of the outage so far, but at least `backoff[0]` and at
-    most `backoff[1]` seconds. So a server that was away briefly is found at once. After a long outage, clients do not
-    all come back at the same moment. Several hosts are tried in turn, beginning with `best_first`.
+    most `backoff[1]` seconds. So a server that was unreachable briefly is found at once. After a long outage, clients
+    do not all come back at the same moment. Several hosts are tried in turn, beginning with `healthy_first`.
 
     It gives up if its first connection is refused (`BrokerRefused`): wrong credentials, a missing vhost, or an invalid
     certificate. From then on `connected` raises that error. With several hosts, all of them must refuse, because some
     do while a change is being rolled out. Once the settings have worked, a refusal is an outage like any other, because
     a secret does not change on both sides at the same moment.
 
-    A server that neither answers nor closes the connection is detected by its heartbeats
+    A server that neither replies nor closes the connection is detected by its heartbeats
     (`ConnectionOptions.heartbeat`). If nothing arrives for twice that time, the connection is ended.
 """
 
@@ -28,14 +29,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.hosts import best_first, trying
+from streamfw.brokerkit.hosts import healthy_first, record_attempt
 from streamfw.brokerkit.secrets import SecretUnavailable
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 
 from .channel import Channel
-from .channel_base import told
+from .channel_base import call_listener
 from .connecting import ConnectionOptions, connect
 from .connection import ServerConnection
 from .declaring_channel import DeclaringChannel
@@ -45,55 +46,62 @@ __all__ = ["ConnectionOptions", "ConnectionSupervisor", "Listener", "ServerConne
 
 log = logging.getLogger("streamfw.rabbit")
 
-Listener: TypeAlias = "Callable[[ServerConnection | None, Closed | None], None]"
+Listener: TypeAlias = "Callable[[ServerConnection | None, CloseReason | None], None]"
 """Called with a new connection, or with None and the reason why the last one ended."""
 
 # If a connection lived for a shorter time, it counts as part of the outage before it.
-_STABLE: Final = 1.0
-# The longest pause before the next attempt, as a share of the outage so far.
-_SHARE: Final = 0.2
+_MIN_STABLE_SECONDS: Final = 1.0
+# The longest delay before the next attempt, as a share of the outage so far.
+_BACKOFF_SHARE_OF_OUTAGE: Final = 0.2
 # After this many seconds without a connection it is logged again, and then after twice as many.
-_TOLD: Final = 5.0
+_OUTAGE_LOG_SECONDS: Final = 5.0
 
 
 class ConnectionSupervisor:
-    """Keeps one connection up. See the top of this module. `worked`: another connection has used these settings."""
+    """Keeps one connection up.
 
-    def __init__(self, options: ConnectionOptions, *, worked: bool = False, owner: Supervisor | None = None) -> None:
+    See the top of this module. `settings_worked`: another connection has used these settings.
+    """
+
+    def __init__(
+        self, options: ConnectionOptions, *, settings_worked: bool = False, owner: Supervisor | None = None
+    ) -> None:
         if not options.hosts:
             raise ValueError("hosts: none is given")
         self.options = options
-        self._worked = worked
-        self.refused: BrokerRefused | None = None
-        """What ended it for good."""
+        # A connection has succeeded with these settings, so a refusal is only an outage.
+        self._settings_worked = settings_worked
+        self.final_refusal: BrokerRefused | None = None
+        """The error with which the supervisor has given up for good."""
         self.locked_out: str | None = None
         """The last refusal or unreadable secret of this outage."""
-        self.connects = 0
+        self.connection_count = 0
         """How many connections were made so far."""
         self.last_error: BrokerError | None = None
-        """Why the last attempt, or the last epoch, ended; None while one is up."""
-        self.blocked_changed: Callable[[bool, str], None] | None = None
-        """Called when the server blocks publishers, and when it does no longer, with its reason."""
-        self._current: ServerConnection | None = None
-        self._listeners: list[Listener] = []
+        """Why the last attempt failed, or the last connection ended. None while a connection is up."""
+        self.on_blocked: Callable[[bool, str], None] | None = None
+        """Called when the server blocks or unblocks publishers, with whether it blocks them, and why."""
+        self._current: ServerConnection | None = None  # may have ended already; see `current`
+        self._listeners: list[Listener] = []  # see `listen`
         self.tasks = owner or Supervisor()
         """The supervisor of the broker's connection, which outlasts `close`."""
-        self._connecting = self.tasks.child()
-        self._closed = False
-        self._changed: asyncio.Future[None] | None = None
-        self._down = 0.0  # seconds without a connection in this outage
-        self._told = 0.0  # when to log it again
-        self._host = options.hosts.index(best_first(options.hosts)[0])
-        self._refusals: dict[tuple[str, int], BrokerRefused] = {}  # by host, since its last other answer
-        self._disposing = self.tasks.child()
-        self._fast = options.transport == "fast" or (options.transport == "auto" and is_available())
+        self._connect_tasks = self.tasks.child()
+        self._is_closed = False  # `close` was called
+        self._state_changed: asyncio.Future[None] | None = None  # the callers of `connected` wait for it
+        self._outage_seconds = 0.0  # time without a connection in this outage
+        self._next_log_seconds = 0.0  # the length of the outage at which it is logged again
+        self._host_index = options.hosts.index(healthy_first(options.hosts)[0])  # counts up; see `host`
+        self._refusals: dict[tuple[str, int], BrokerRefused] = {}  # by host, if its latest attempt was refused
+        self._close_tasks = self.tasks.child()
+        # Turned off if that transport fails.
+        self._uses_fast_transport = options.transport == "fast" or (options.transport == "auto" and is_available())
 
     # Using the connection
 
     def start(self) -> None:
         """Start connecting in a new task."""
-        if not self._connecting.tasks and self.refused is None:
-            self._connecting.spawn(f"keeping connection {self.options.name!r} up", self._supervise())
+        if not self._connect_tasks.tasks and self.final_refusal is None:
+            self._connect_tasks.spawn(f"keeping connection {self.options.name!r} up", self._supervise())
 
     @property
     def current(self) -> ServerConnection | None:
@@ -110,19 +118,19 @@ class ConnectionSupervisor:
         try:
             async with asyncio.timeout(timeout):
                 while (connection := self.current) is None:
-                    self._check()
-                    if self._changed is None:
-                        self._changed = asyncio.get_running_loop().create_future()
-                    await asyncio.shield(self._changed)
+                    self._check_usable()
+                    if self._state_changed is None:
+                        self._state_changed = asyncio.get_running_loop().create_future()
+                    await asyncio.shield(self._state_changed)
         except TimeoutError:
             raise BrokerUnavailable(f"not connected within {timeout:g} s: {self.describe()}") from self.last_error
         return connection
 
-    def _check(self) -> None:
-        if self._closed:
+    def _check_usable(self) -> None:
+        if self._is_closed:
             raise BrokerClosed("the connection to RabbitMQ was closed")
-        if self.refused is not None:
-            raise type(self.refused)(str(self.refused)) from self.refused
+        if self.final_refusal is not None:
+            raise type(self.final_refusal)(str(self.final_refusal)) from self.final_refusal
 
     async def channel(self, *, confirms: bool = False) -> Channel:
         """Open a channel on the current connection. With `confirms`, it can be used for publishing. Waits up to
@@ -140,15 +148,18 @@ class ConnectionSupervisor:
 
     @asynccontextmanager
     async def on_own_connection(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
-        """Like `declarations`, on a separate connection. For requests that some servers answer by closing the
-        *connection* (503, 540, or 541 for features that are not permitted any more)."""
-        self._check()
+        """Like `declarations`, on a separate connection.
+
+        For requests that some servers refuse by closing the *connection* (503, 540, or 541 for features that are not
+        permitted any more).
+        """
+        self._check_usable()
         try:
             connection = await connect(
                 dataclasses.replace(self.options, transport="aiormq"), self.host, 0, False, self.tasks
             )
         except BrokerRefused as error:
-            if self._worked:
+            if self._settings_worked:
                 raise BrokerUnavailable(str(error)) from error
             raise
         try:
@@ -161,11 +172,11 @@ class ConnectionSupervisor:
         """Call `listener` whenever a connection begins or ends. Call the returned function to stop that."""
         self._listeners.append(listener)
 
-        def end() -> None:
+        def stop_listening() -> None:
             if listener in self._listeners:
                 self._listeners.remove(listener)
 
-        return end
+        return stop_listening
 
     @property
     def blocked_since(self) -> float | None:
@@ -178,13 +189,13 @@ class ConnectionSupervisor:
         connection = self.current
         if connection is not None:
             blocked = (
-                f", publishing is blocked: {connection.blocked_text}" if connection.blocked_since is not None else ""
+                f", publishing is blocked: {connection.blocked_reason}" if connection.blocked_since is not None else ""
             )
-            return f"connected to {connection.where}{blocked}"
-        if self._closed:
+            return f"connected to {connection.address}{blocked}"
+        if self._is_closed:
             return "closed"
-        if self.refused is not None:
-            return str(self.refused)
+        if self.final_refusal is not None:
+            return str(self.final_refusal)
         if self.last_error is not None:
             return str(self.last_error)
         return f"connecting to {self.host[0]}:{self.host[1]}"
@@ -192,115 +203,125 @@ class ConnectionSupervisor:
     async def close(self) -> None:
         """Close the connection for good. Channels are closed first, so that no settlement is lost. Never raises, and
         takes a few seconds at most."""
-        self._closed = True
-        await self._connecting.close()
+        self._is_closed = True
+        await self._connect_tasks.close()
         connection = self._current
         self._current = None
         if connection is not None:
-            self._dispose(connection)
-        await self._disposing.wait()
-        self._wake()
+            self._close_in_background(connection)
+        await self._close_tasks.wait()
+        self._wake_waiters()
 
     # Supervising
 
     async def _supervise(self) -> None:
         try:
-            await self._keep_up()
+            await self._reconnect_forever()
         except Exception as error:
             # A bug. Callers must not wait for a connection that will never come.
-            self.refused = BrokerRefused(f"supervising the connection failed: {error!r}")
-            self._tell(None, None)
+            self.final_refusal = BrokerRefused(f"supervising the connection failed: {error!r}")
+            self._notify_listeners(None, None)
             raise
 
-    async def _keep_up(self) -> None:
+    async def _reconnect_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            began = loop.time()
+            started_at = loop.time()
             try:
-                connection = await self._next()
+                connection = await self._connect_to_next_host()
             except BrokerError as error:
-                if isinstance(error, BrokerRefused) and not self._worked and self._all_refused():
-                    self.refused = error
-                    self._tell(None, None)
+                if isinstance(error, BrokerRefused) and not self._settings_worked and self._have_all_hosts_refused():
+                    self.final_refusal = error
+                    self._notify_listeners(None, None)
                     return
-                if self._closed:  # aiormq has swallowed the cancellation
+                if self._is_closed:  # aiormq has swallowed the cancellation
                     return
-                self._note_failure(error)
-                await asyncio.sleep(self._pause())
-                self._down += loop.time() - began
+                self._record_failure(error)
+                await asyncio.sleep(self._backoff_seconds())
+                self._outage_seconds += loop.time() - started_at
                 continue
-            began = loop.time()
-            self._up(connection)
+            started_at = loop.time()
+            self._on_connected(connection)
             closed = await asyncio.shield(connection.ended)
             self._current = None
-            if loop.time() - began > _STABLE:
-                self._down = 0.0
-            self.last_error = BrokerUnavailable(f"{connection.where}: {closed}")
+            if loop.time() - started_at > _MIN_STABLE_SECONDS:
+                self._outage_seconds = 0.0
+            self.last_error = BrokerUnavailable(f"{connection.address}: {closed}")
             log.warning("RabbitMQ connection %r ended: %s", self.options.name, closed)
-            self._tell(None, closed)
-            self._note(connection, closed)
-            self._dispose(connection)
+            self._notify_listeners(None, closed)
+            self._fall_back_if_unreadable(connection, closed)
+            self._close_in_background(connection)
 
-    async def _next(self) -> ServerConnection:
-        where = self.host
-        self._host += 1
-        self._refusals.pop(where, None)
+    async def _connect_to_next_host(self) -> ServerConnection:
+        host = self.host
+        self._host_index += 1
+        self._refusals.pop(host, None)
         try:
-            with trying(where):
-                return await connect(self.options, where, self.connects + 1, self._fast, self.tasks)
+            with record_attempt(host):
+                return await connect(
+                    self.options, host, self.connection_count + 1, self._uses_fast_transport, self.tasks
+                )
         except BrokerRefused as error:
-            self._refusals[where] = error
+            self._refusals[host] = error
             raise
         except (BrokerError, asyncio.CancelledError):
             raise
         except Exception as error:
             # Not an error of connecting: the fast transport does not work with this version of aiormq or this event
             # loop.
-            if not self._fast or self.options.transport == "fast":
+            if not self._uses_fast_transport or self.options.transport == "fast":
                 self._refusals = dict.fromkeys(self.options.hosts, BrokerRefused("it does not work here"))
-                raise BrokerRefused(f"connecting to {where[0]}:{where[1]}: {error!r}") from error
-            self._fast = False
+                raise BrokerRefused(f"connecting to {host[0]}:{host[1]}: {error!r}") from error
+            self._uses_fast_transport = False
             raise BrokerUnavailable(f"the fast lane does not work here, going on without: {error!r}") from error
 
-    def _all_refused(self) -> bool:
+    def _have_all_hosts_refused(self) -> bool:
         return self._refusals.keys() >= set(self.options.hosts)
 
-    def _note_failure(self, error: BrokerError) -> None:
-        """A long outage is logged less and less often. `describe` always has the current state."""
+    def _record_failure(self, error: BrokerError) -> None:
+        """Record a failed attempt.
+
+        A long outage is logged less and less often, but `describe` always has the current state.
+        """
         if isinstance(error, BrokerRefused | SecretUnavailable):
             self.locked_out = str(error)
-        # Publishers look at the cause of their error to decide whether to try again.
-        self.last_error = BrokerUnavailable(str(error)) if self._worked and not error.transient else error
-        if self._down >= self._told:
-            self._told = max(_TOLD, 2 * self._down)
+        # Publishers inspect the cause of their error to decide whether to try again.
+        self.last_error = BrokerUnavailable(str(error)) if self._settings_worked and not error.transient else error
+        if self._outage_seconds >= self._next_log_seconds:
+            self._next_log_seconds = max(_OUTAGE_LOG_SECONDS, 2 * self._outage_seconds)
             # Before the first connection, its callers get the error and report it.
-            level = logging.WARNING if self._worked else logging.DEBUG
-            log.log(level, "RabbitMQ connection %r is down for %.0f s: %s", self.options.name, self._down, error)
+            level = logging.WARNING if self._settings_worked else logging.DEBUG
+            log.log(
+                level, "RabbitMQ connection %r is down for %.0f s: %s", self.options.name, self._outage_seconds, error
+            )
 
     @property
     def host(self) -> tuple[str, int]:
         """The server of the open connection, or the next one to try."""
-        return self.options.hosts[self._host % len(self.options.hosts)]
+        return self.options.hosts[self._host_index % len(self.options.hosts)]
 
-    def _pause(self) -> float:
-        """Return the seconds until the next attempt. There is no pause between the hosts of the list."""
-        least, most = self.options.backoff
-        return random.uniform(0, min(most, max(least, self._down * _SHARE)))
+    def _backoff_seconds(self) -> float:
+        """Return the seconds until the next attempt: a random share of the outage so far, within the limits of
+        `backoff`.
+        """
+        shortest, longest = self.options.backoff
+        return random.uniform(0, min(longest, max(shortest, self._outage_seconds * _BACKOFF_SHARE_OF_OUTAGE)))
 
-    def _up(self, connection: ServerConnection) -> None:
-        self.connects += 1
-        self._worked = True
+    def _on_connected(self, connection: ServerConnection) -> None:
+        self.connection_count += 1
+        self._settings_worked = True
         self._current = connection
-        if self.connects > 1:
-            log.info("RabbitMQ connection %r is up again: %s", self.options.name, connection.where)
+        if self.connection_count > 1:
+            log.info("RabbitMQ connection %r is up again: %s", self.options.name, connection.address)
         self.last_error = None
         self.locked_out = None
-        self._told = 0.0
-        self._host -= 1  # this connection must be the first to be told
-        connection.on_blocked = self._blocked
-        self._tell(connection, None)
+        self._next_log_seconds = 0.0
+        # Undoes the step in `_connect_to_next_host`, so that `host` is this server, and is tried first next time.
+        self._host_index -= 1
+        connection.on_blocked = self._on_blocked
+        self._notify_listeners(connection, None)
 
-    def _blocked(self, blocked: bool, text: str) -> None:
+    def _on_blocked(self, blocked: bool, text: str) -> None:
         log.log(
             logging.WARNING if blocked else logging.INFO,
             "RabbitMQ %s publishers on connection %r%s",
@@ -308,24 +329,25 @@ class ConnectionSupervisor:
             self.options.name,
             f": {text}" if text else "",
         )
-        told(self.blocked_changed, blocked, text)
+        call_listener(self.on_blocked, blocked, text)
 
-    def _note(self, connection: ServerConnection, closed: Closed) -> None:
-        if connection.damaged and self.options.transport == "auto":
+    def _fall_back_if_unreadable(self, connection: ServerConnection, closed: CloseReason) -> None:
+        """Stop using the fast transport if its parser has failed, unless the options demand that transport."""
+        if connection.was_unreadable and self.options.transport == "auto":
             log.error("the fast lane is given up on for connection %r: %s", self.options.name, closed)
-            self._fast = False
+            self._uses_fast_transport = False
 
-    def _dispose(self, connection: ServerConnection) -> None:
+    def _close_in_background(self, connection: ServerConnection) -> None:
         """Close a lost connection in the background, without delaying the next one."""
-        self._disposing.spawn("closing a connection", connection.close())
+        self._close_tasks.spawn("closing a connection", connection.close())
 
-    def _tell(self, connection: ServerConnection | None, closed: Closed | None) -> None:
-        self._wake()
+    def _notify_listeners(self, connection: ServerConnection | None, closed: CloseReason | None) -> None:
+        self._wake_waiters()
         for listener in list(self._listeners):
-            told(listener, connection, closed)
+            call_listener(listener, connection, closed)
 
-    def _wake(self) -> None:
-        changed = self._changed
-        self._changed = None
+    def _wake_waiters(self) -> None:
+        changed = self._state_changed
+        self._state_changed = None
         if changed is not None and not changed.done():
             changed.set_result(None)

@@ -15,11 +15,11 @@ from yarl import URL
 from streamfw.brokerkit.keepalive import keep_alive
 
 from . import frame_parser as _wire
-from .channel_base import told
+from .channel_base import call_listener
 
 
 class SocketProtocol(asyncio.StreamReaderProtocol):
-    """asyncio's stream protocol, which also notes when data arrived.
+    """asyncio's stream protocol, which also records when data arrived.
 
     It has to be a `StreamReaderProtocol`, because `StreamWriter.drain` and `wait_closed` use its private methods.
     """
@@ -29,14 +29,14 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
         self.reader = reader  # the base class only keeps a weak reference
         self.loop = loop
         self.transport: asyncio.Transport | None = None
-        self.last_data = loop.time()
-        self.greeting = True
-        """The handshake goes on."""
+        self.last_data_at = loop.time()  # loop time
+        self.is_in_handshake = True
+        """True until the connection is open."""
         self.refusal: tuple[int, str] | None = None
-        """Code and text, when the server answered the handshake with a close. The library does not always tell."""
+        """Code and text, if the server replied to the handshake with a close. aiormq does not always report them."""
         self.error: Exception | None = None
         """The error that ended the socket."""
-        self.on_lost: Callable[[str], None] | None = None
+        self.on_lost: Callable[[str], None] | None = None  # called with a description when the socket ends
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -47,21 +47,22 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
         self.transport.set_write_buffer_limits(high=1, low=0)
 
     def data_received(self, data: bytes) -> None:
-        self.last_data = self.loop.time()
-        if self.greeting:
-            self.refusal = _wire.connection_close(data) or self.refusal
-        self.received(data)
+        self.last_data_at = self.loop.time()
+        if self.is_in_handshake:
+            self.refusal = _wire.parse_connection_close(data) or self.refusal
+        self.feed_reader(data)
 
-    def received(self, data: bytes) -> None:
+    def feed_reader(self, data: bytes) -> None:
+        """Pass received data on to aiormq. The fast transport overrides this."""
         super().data_received(data)
 
     def eof_received(self) -> bool | None:
-        told(self.on_lost, "the server closed the socket")
+        call_listener(self.on_lost, "the server closed the socket")
         return super().eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.error = exc
-        told(self.on_lost, f"{type(exc).__name__}: {exc}" if exc else "the socket was closed")
+        call_listener(self.on_lost, f"{type(exc).__name__}: {exc}" if exc else "the socket was closed")
         super().connection_lost(exc)
 
     def abort(self) -> None:
@@ -99,6 +100,7 @@ class SocketFactory(TransportFactory):
         self.writer = self.make_writer(transport, protocol, reader)
 
     async def create(self, url: URL, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Return the socket that `open` has made. aiormq calls this."""
         assert self.protocol is not None
         assert self.writer is not None
         return self.protocol.reader, self.writer

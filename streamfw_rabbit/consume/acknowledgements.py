@@ -1,19 +1,21 @@
 """Computes which acknowledgements to send for a channel's settled delivery tags. Does no I/O.
 
-Theory of operation
-    The server numbers the deliveries of a channel 1, 2, 3 and so on. ``ack(n, multiple)`` acknowledges all open
-    deliveries up to `n` in one frame. It may pass over tags that were acknowledged singly before. But a tag that is
-    acknowledged twice closes the channel (406), even if it is the one that the multiple names.
+The server numbers the deliveries of a channel 1, 2, 3 and so on. ``ack(n, multiple)`` acknowledges all unacknowledged
+deliveries up to `n` in one frame. It may pass over tags that were acknowledged singly before. But a tag that is
+acknowledged twice closes the channel (406), even if it is the one that the multiple names.
 
-        1 .......... acknowledged | ....... ready | ..................
-             some of it `open`      all settled     some settled: `done`
+The tags fall into three ranges:
 
-    `frames` acknowledges everything up to `ready` with one multiple. The unsettled tag behind `ready` is a *gap*. It
-    holds back later settled tags. If it does so for too long, the caller has it stepped over: the later tags are
-    acknowledged singly, and the gap becomes one of the `open` tags. While there are open tags, no multiple may be sent,
-    because it would include them. When the last of them is settled, multiples begin again.
+- Up to `_acked_through`, they are acknowledged, except for skipped ones.
+- From there up to `_settled_through`, all are settled.
+- Beyond it, only some are settled.
 
-    The sets are small, because the prefetch limits the number of unsettled deliveries.
+`take_acks` acknowledges everything up to `_settled_through` with one multiple. The unsettled tag after that is a *gap*.
+It delays later settled tags. If it does so for too long, the caller has it stepped over: the later tags are
+acknowledged singly, and the gap becomes a *skipped* tag. While there are skipped tags, no multiple may be sent, because
+it would include them. When the last of them is settled, multiples begin again.
+
+The sets are small, because the prefetch limits the number of unsettled deliveries.
 """
 
 from __future__ import annotations
@@ -21,97 +23,104 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeAlias
 
-Frames: TypeAlias = "list[tuple[int, bool]]"
+Acks: TypeAlias = "list[tuple[int, bool]]"
 """Tags to acknowledge, in order. True: including all tags before it."""
 
 
 class DeliveryTags:
     """The delivery tags of one channel."""
 
-    __slots__ = ("_closed", "_done", "_open", "_ready", "_told")
+    __slots__ = ("_acked_through", "_settled_after_gap", "_settled_through", "_skipped", "_skipped_and_settled")
 
     def __init__(self) -> None:
-        self._told = 0
-        self._ready = 0
-        self._done: set[int] = set()  # settled tags behind the gap
-        self._open: set[int] = set()  # unsettled tags before the acknowledged position
-        self._closed: list[int] = []  # formerly open tags that are settled but not yet acknowledged
+        # All tags up to this one are acknowledged, except `_skipped` and `_skipped_and_settled`.
+        self._acked_through = 0
+        self._settled_through = 0  # all tags up to this one are settled, except `_skipped`
+        self._settled_after_gap: set[int] = set()  # settled tags behind the gap
+        self._skipped: set[int] = set()  # unsettled tags that were stepped over
+        self._skipped_and_settled: list[int] = []  # formerly skipped tags that are settled but not yet acknowledged
 
     @property
     def gap(self) -> int | None:
         """The unsettled tag that holds back settled ones, or None."""
-        return self._ready + 1 if self._done else None
+        return self._settled_through + 1 if self._settled_after_gap else None
 
-    def untold(self, first: int, last: int) -> int:
+    def count_unacked(self, first: int, last: int) -> int:
         """Return how many delivered tags from `first` to `last` are not acknowledged."""
-        late = sum(tag >= first for tags in (self._open, self._closed) for tag in tags)
-        return late + max(0, last - max(first - 1, self._told))
+        skipped_count = sum(tag >= first for tags in (self._skipped, self._skipped_and_settled) for tag in tags)
+        return skipped_count + max(0, last - max(first - 1, self._acked_through))
 
-    def is_out(self, tag: int) -> bool:
+    def is_unsettled(self, tag: int) -> bool:
         """Return whether a delivered tag is unsettled."""
-        if tag > self._ready:
-            return tag not in self._done
-        return tag in self._open
+        if tag > self._settled_through:
+            return tag not in self._settled_after_gap
+        return tag in self._skipped
 
     def settle(self, tag: int) -> bool:
         """Settle a delivered tag. Return False if it was settled before."""
-        if tag == self._ready + 1:
-            self._ready = tag
-            if self._done:
-                self._absorb()
+        if tag == self._settled_through + 1:
+            self._settled_through = tag
+            if self._settled_after_gap:
+                self._advance_over_settled()
             return True
-        if tag > self._ready:
-            if tag in self._done:
+        if tag > self._settled_through:
+            if tag in self._settled_after_gap:
                 return False
-            self._done.add(tag)
+            self._settled_after_gap.add(tag)
             return True
-        if tag not in self._open:
+        if tag not in self._skipped:
             return False
-        self._open.remove(tag)
-        self._closed.append(tag)
+        self._skipped.remove(tag)
+        self._skipped_and_settled.append(tag)
         return True
 
-    def _absorb(self) -> None:
-        done = self._done
-        tag = self._ready + 1
-        while tag in done:
-            done.remove(tag)
+    def _advance_over_settled(self) -> None:
+        """Move `_settled_through` past the tags that were settled while a gap was before them."""
+        settled = self._settled_after_gap
+        tag = self._settled_through + 1
+        while tag in settled:
+            settled.remove(tag)
             tag += 1
-        self._ready = tag - 1
+        self._settled_through = tag - 1
 
-    def give_back(self, tags: Iterable[int], last: int) -> list[int]:
+    def take_for_reject(self, tags: Iterable[int], last_tag: int) -> list[int]:
         """Return those of `tags` that are not settled, and count them as acknowledged, because the caller rejects them
-        singly. `last`: the last delivered tag. Call this only after ``frames(True)``."""
-        self._open.update(range(self._told + 1, last + 1))
-        self._told = max(last, self._told)
-        self._ready = self._told
-        given = [tag for tag in tags if tag in self._open]
-        self._open.difference_update(given)
-        return given
+        singly. `last_tag`: the last delivered tag. Call this only after ``frames(True)``."""
+        self._skipped.update(range(self._acked_through + 1, last_tag + 1))
+        self._acked_through = max(last_tag, self._acked_through)
+        self._settled_through = self._acked_through
+        unsettled = [tag for tag in tags if tag in self._skipped]
+        self._skipped.difference_update(unsettled)
+        return unsettled
 
-    def oldest(self) -> int:
-        """The first unsettled tag. It may not be delivered yet."""
-        return min(self._open) if self._open else self._ready + 1
+    def oldest_unsettled(self) -> int:
+        """Return the first unsettled tag. It may not be delivered yet."""
+        return min(self._skipped) if self._skipped else self._settled_through + 1
 
-    def frames(self, step_over: bool = False) -> Frames:
-        """Return what to acknowledge now. `step_over`: include tags behind the gap."""
-        closed = self._closed
-        self._closed = []
-        run = range(self._told + 1, self._ready + 1)
-        self._told = self._ready
-        if run and not self._open:
-            told: Frames = [(run[-1], True)]  # includes the closed gaps
+    def take_acks(self, step_over: bool = False) -> Acks:
+        """Return the acknowledgements to send now, and count them as sent. `step_over`: include tags behind the gap."""
+        formerly_skipped = self._skipped_and_settled
+        self._skipped_and_settled = []
+        consecutive = range(self._acked_through + 1, self._settled_through + 1)
+        self._acked_through = self._settled_through
+        if consecutive and not self._skipped:
+            acks: Acks = [(consecutive[-1], True)]  # includes the formerly skipped tags
         else:
-            told = [(tag, False) for tag in (*closed, *run)]
-        if step_over and self._done:
-            told += self._step_over()
-        return told
+            acks = [(tag, False) for tag in (*formerly_skipped, *consecutive)]
+        if step_over and self._settled_after_gap:
+            acks += self._step_over()
+        return acks
 
-    def _step_over(self) -> Frames:
-        told = sorted(self._done)
-        last = told[-1]
-        self._open.update(tag for tag in range(self._ready + 1, last) if tag not in self._done)
-        self._told = last
-        self._ready = last
-        self._done.clear()
-        return [(tag, False) for tag in told]
+    def _step_over(self) -> Acks:
+        """Return single acknowledgements for the settled tags behind the gap, and mark the others among them as
+        skipped.
+        """
+        settled = sorted(self._settled_after_gap)
+        last = settled[-1]
+        self._skipped.update(
+            tag for tag in range(self._settled_through + 1, last) if tag not in self._settled_after_gap
+        )
+        self._acked_through = last
+        self._settled_through = last
+        self._settled_after_gap.clear()
+        return [(tag, False) for tag in settled]

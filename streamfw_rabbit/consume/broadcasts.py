@@ -15,7 +15,7 @@ from streamfw.errors import BrokerUnavailable, SettleError
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 
-from .delivery import maker_of
+from .delivery import delivery_factory
 
 
 class BroadcastSource(Source):
@@ -24,17 +24,17 @@ class BroadcastSource(Source):
     def __init__(self, subscription: Subscription, channel: Channel) -> None:
         self._name = subscription.name
         self._queue = f"{subscription.name}.{subscription.group}"
-        self._make = maker_of(self._name, None, self._queue, "header", None)
+        self._make_delivery = delivery_factory(self._name, None, self._queue, "header", None)
         self._channel = channel
         self._arrived: deque[RawDelivery] = deque()
         self._changed = Signal()
-        self._failure: str | None = None
-        self._stopped = False
+        self._failure: str | None = None  # why the channel or the consumer has ended
+        self._is_stopped = False
         channel.on_delivery = self._receive
         channel.on_closed = lambda closed: self._fail(str(closed))
         channel.on_cancelled = lambda _: self._fail(f"the queue {self._queue!r} was deleted")
 
-    async def begin(self, supervisor: ConnectionSupervisor, declares_exchange: bool) -> None:
+    async def start(self, supervisor: ConnectionSupervisor, declares_exchange: bool) -> None:
         """Declare the queue and consume from it. Raises `BrokerError`."""
         async with supervisor.declarations(f"listening to {self._name!r}") as declaring:
             await declaring.exchange_declare(
@@ -51,15 +51,15 @@ class BroadcastSource(Source):
         self._arrived.extend(self._channel.take())
         self._changed.set()
 
-    def _fail(self, why: str) -> None:
-        self._failure = why
+    def _fail(self, reason: str) -> None:
+        self._failure = reason
         self._changed.set()
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`."""
-        while not self._stopped:
+        while not self._is_stopped:
             if count := min(limit, len(self._arrived)):
-                return [self._make(self._arrived.popleft(), self._channel.channel_id) for _ in range(count)]
+                return [self._make_delivery(self._arrived.popleft(), self._channel.channel_id) for _ in range(count)]
             if self._failure is not None:
                 raise BrokerUnavailable(self._failure)
             await self._changed.wait()
@@ -74,7 +74,7 @@ class BroadcastSource(Source):
 
     async def stop(self) -> None:
         """See `Source.stop`."""
-        self._stopped = True
+        self._is_stopped = True
         self._changed.set()
 
     async def close(self) -> None:

@@ -3,31 +3,31 @@
 Theory of operation
     RabbitMQ pushes messages up to the prefetch, no matter how large they are and who could handle them sooner. Messages
     that wait in this process are not available to others. Their ``consumer_timeout`` also runs. After it, the server
-    takes them back and counts a delivery, even if no handler has begun.
+    takes them back and counts a delivery, even if no handler has started.
 
     So the prefetch begins with what the workers can start at once, and grows only with the number of *settled*
     messages: by a factor of eight per step, up to one second of work at the measured pace, and never to more than a
     quarter of the server's timeout. A fast handler has a prefetch of a thousand after three steps. The prefetch also
     never exceeds the subscription's byte limit, estimated from the average body.
 
-    If the pace drops, messages go back when another process could begin them (see `congestion`), or when they have
-    waited for almost half of the server's timeout. The consumer pauses until the workers have room, and then begins
-    again with a small prefetch. Messages that wait for a retry or a limit have places beyond the prefetch.
+    If the pace drops, messages go back when another process could start them (see `PrefetchTuner`), or when they have
+    waited for almost half of the server's timeout. The consumer pauses until the workers have capacity, and then begins
+    again with a small prefetch. Messages that wait for a retry or a limit do not count against the prefetch.
 
     AMQP applies a new prefetch only to consumers that start later. (There is also a prefetch for the whole channel, but
     not for quorum queues.) So the consumer is cancelled and another one starts on the same channel. Deliveries stay
     valid. Two mistakes would change the order of messages:
 
     - With both consumers at the same time, the queue would serve them in turn.
-    - If a consumer is cancelled while deliveries are under way, a quorum queue takes them back and delivers them in
-      another order (seen on 3.10.8). None are under way when the whole prefetch is out. So acknowledgements are held
-      back until that is the case, and until the next consumer has started. If it never happens because the queue is
+    - If a consumer is cancelled while deliveries are in transit, a quorum queue takes them back and delivers them in
+      another order (seen on 3.10.8). None are in transit when the whole prefetch has arrived. So acknowledgements are
+      deferred until that is the case, and until the next consumer has started. If it never happens because the queue is
       empty, nothing changes.
 
     For the same reason the prefetch is fixed where the queue would do something else in between: serve the next
     consumer in an order, or delete itself after its last consumer. Such a prefetch never shrinks, because a quorum
-    queue would mix up the returned messages. It can grow on a new channel (see `congestion`), and its messages are kept
-    from the server's timeout (see `consumer_timeout`).
+    queue would mix up the returned messages. It can grow on a new channel (see `PrefetchTuner`), and its messages are
+    kept from the server's timeout (see `consumer_timeout`).
 
     A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer starts when enough
     of the earlier deliveries are settled.
@@ -45,219 +45,245 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.channel import Channel, FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import Closed, NotFound
-from streamfw_rabbit.topology.declarations import Plan
+from streamfw_rabbit.errors import CloseReason, NotFound
+from streamfw_rabbit.topology.declarations import TopologyPlan
 from streamfw_rabbit.topology.server_versions import KEEPS_DISPLACED
 
 from .consumer_timeout import LIFTED_TIMEOUT
 
 log = logging.getLogger("streamfw.rabbit")
 
-_INTERNAL_ERROR: Final = 541
-_FIXED: Final = 100  # the prefetch where it cannot be changed later
-_ASSUMED: Final = 128 * 1024  # assumed size of a body until some have arrived, in bytes
-_TOO_MUCH: Final = 3.0  # times max_bytes; a fixed prefetch is worth a warning
-_GROWTH: Final = 8
-_SAMPLE: Final = 8  # settled messages needed to measure the pace
-_AHEAD: Final = 1.0  # seconds of work that may wait in this process
-_MOST: Final = 65535  # AMQP's prefetch has 16 bits
+_INTERNAL_ERROR: Final = 541  # AMQP's reply code
+_FIXED_PREFETCH: Final = 100  # the prefetch where it cannot be changed later
+_ASSUMED_BODY_BYTES: Final = 128 * 1024  # until some bodies have arrived
+_WARN_AT_EXCESS: Final = 3.0  # a fixed prefetch that can hold this many times `max_bytes` gets a warning
+_GROWTH_FACTOR: Final = 8
+_MIN_SAMPLE_SIZE: Final = 8  # settled messages needed to measure the pace
+_MAX_SECONDS_AHEAD: Final = 1.0  # seconds of work that may wait in this process
+_MAX_PREFETCH: Final = 65535  # AMQP's prefetch has 16 bits
 _TOP_PRIORITY: Final = 2**31 - 1
-_WEIGHT: Final = 0.1  # weight of the newest body in the average
-_PATIENCE: Final = 0.1  # seconds to wait until the whole prefetch is out
-_REST: Final = 1.0  # seconds until the next attempt
-_ANSWER: Final = 2.0  # seconds for the server to answer
+_NEWEST_BODY_WEIGHT: Final = 0.1  # in the average size
+_FILL_TIMEOUT_SECONDS: Final = 0.1  # how long a change waits until the whole prefetch has arrived
+_COOLDOWN_SECONDS: Final = 1.0  # after a change that was not possible
+_REPLY_TIMEOUT_SECONDS: Final = 2.0  # for the server's reply to a change
 
 
-def may_be_ours(closed: Closed) -> bool:
+def may_be_queue_damage(closed: CloseReason) -> bool:
     """Return whether the server may have closed the connection because of this queue. A quorum queue that has lost its
     data can be declared, but consuming from it closes the connection with all its consumers (seen on 3.10.8, after a
     server was killed just after the declaration)."""
     return closed.kind == "connection" and closed.code == _INTERNAL_ERROR
 
 
-async def try_on_own_connection(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+async def try_on_own_connection(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
     """Check on a separate connection whether the queue can be consumed from. Raises a `BrokerError` if not."""
     try:
         async with supervisor.on_own_connection(
             f"{plan.where}: trying queue {plan.queue!r}, over which a connection ended"
         ) as channel:
             await channel.basic_qos(prefetch_count=1)
-            await channel.basic_consume(plan.queue, _given_back)
+            await channel.basic_consume(plan.queue, _ignore_delivery)
     except NotFound:
         pass  # it is declared afterwards
 
 
-async def _given_back(message: object) -> None:
+async def _ignore_delivery(message: object) -> None:
     """Do nothing, because its deliveries return to the queue when the connection closes."""
 
 
-class Window:
+class PrefetchWindow:
     """The prefetch of a subscription: its current value and the best one. It is kept when the channel is replaced.
     `timeout`: seconds after which the server takes back unsettled messages."""
 
-    def __init__(self, plan: Plan, subscription: Subscription, timeout: float) -> None:
+    def __init__(self, plan: TopologyPlan, subscription: Subscription, timeout: float) -> None:
         source = plan.source
-        alone = subscription.ordered_by is not None or source.single_active or source.exclusive_consumer
-        self.changes = source.lasting and not alone
-        """Whether a consumer may make way for the next one."""
-        self.fixed = source.prefetch is not None or not self.changes
-        self.renews = alone and source.lasting and not source.exclusive_consumer and source.prefetch is None
-        """Whether another channel may be begun for a larger prefetch."""
-        self.minds_bytes = self.renews
+        is_sole_consumer = subscription.ordered_by is not None or source.single_active or source.exclusive_consumer
+        self.can_replace_consumer = source.lasting and not is_sole_consumer
+        """Whether the consumer may be cancelled and started again, with another prefetch."""
+        # The prefetch does not follow the pace.
+        self.is_fixed = source.prefetch is not None or not self.can_replace_consumer
+        self.can_replace_channel = (
+            is_sole_consumer and source.lasting and not source.exclusive_consumer and source.prefetch is None
+        )
+        """Whether a new channel may be opened for a larger prefetch."""
+        self.must_check_bytes = self.can_replace_channel
         """Whether `warn_of_bytes` must be called after messages have arrived."""
-        self.most = min(source.prefetch or subscription.prefetch, _MOST)
-        at_once = subscription.workers * (subscription.batch or 1)
-        self._least = min(self.most, at_once)
-        self.size = self.most
+        self.max_size = min(source.prefetch or subscription.prefetch, _MAX_PREFETCH)
+        worker_capacity = subscription.workers * (subscription.batch or 1)
+        self._min_size = min(self.max_size, worker_capacity)
+        self.size = self.max_size  # the prefetch in force
         if source.prefetch is None:
             # Messages of one busy key may fill the prefetch and keep workers from other keys. So it is large.
-            fixed = max(_FIXED, subscription.max_bytes // _ASSUMED) if self.renews else _FIXED
-            self.size = min(self.most, max(1 if self.changes else fixed, at_once))
-        self._first = self.size
-        self._ahead = min(_AHEAD, timeout / 4)
+            fixed_size = (
+                max(_FIXED_PREFETCH, subscription.max_bytes // _ASSUMED_BODY_BYTES)
+                if self.can_replace_channel
+                else _FIXED_PREFETCH
+            )
+            self.size = min(self.max_size, max(1 if self.can_replace_consumer else fixed_size, worker_capacity))
+        self._initial_size = self.size
+        self._seconds_ahead = min(_MAX_SECONDS_AHEAD, timeout / 4)
         self._max_bytes = subscription.max_bytes
-        self._average = 0.0
+        self._average_body_bytes = 0.0  # 0 until a body has arrived
         self._pace = 0.0  # messages settled per second
-        # Start of the current measurement.
-        self._settled = 0
-        self._since = 0.0
-        self._rests_until = float("-inf")
-        self.waiting = 0
+        self._sample_start_count = 0  # the number of settled messages at the start of the current measurement
+        self._sample_started_at = 0.0  # 0: no measurement has started
+        self._cooldown_until = float("-inf")  # the prefetch does not change before this time
+        self.held_count = 0
         """How many messages wait in the process for a retry or a limit."""
-        self.agreed = 0
-        """The larger prefetch that all consumers of an ordered queue use; see `congestion`."""
+        self.agreed_size = 0
+        """The larger prefetch that all consumers of an ordered queue use; see `PrefetchTuner`."""
 
-    def saw(self, size: int) -> None:
-        """Note the size of a received body, in bytes."""
-        self._average += (size - self._average) * (_WEIGHT if self._average else 1.0)
+    def record_body_size(self, size: int) -> None:
+        """Add the size of a received body, in bytes, to the average."""
+        self._average_body_bytes += (size - self._average_body_bytes) * (
+            _NEWEST_BODY_WEIGHT if self._average_body_bytes else 1.0
+        )
 
     @property
-    def fitting(self) -> int:
-        """Return how many bodies fit into the byte limit. At least two, so that one can be fetched while another is
-        handled."""
-        return max(2, int(self._max_bytes / self._average)) if self._average else _MOST
+    def max_size_by_bytes(self) -> int:
+        """How many bodies fit into the byte limit.
 
-    def begin(self) -> None:
-        """Note that a new channel begins."""
-        self.size = max(self.size, self.agreed)
+        At least two, so that one can be fetched while another is handled.
+        """
+        return max(2, int(self._max_bytes / self._average_body_bytes)) if self._average_body_bytes else _MAX_PREFETCH
+
+    def start_channel(self) -> None:
+        """Switch to the agreed prefetch, if that is larger, because a new channel starts."""
+        self.size = max(self.size, self.agreed_size)
 
     def warn_of_bytes(self, where: str) -> None:
-        """Warn if the bytes of the whole prefetch would far exceed the limit. The warning ends `minds_bytes`."""
-        excess = self.size * self._average / self._max_bytes
-        if excess < _TOO_MUCH:
+        """Warn if the bytes of the whole prefetch would far exceed the limit. The warning ends `must_check_bytes`."""
+        excess = self.size * self._average_body_bytes / self._max_bytes
+        if excess < _WARN_AT_EXCESS:
             return
-        self.minds_bytes = False
+        self.must_check_bytes = False
         log.warning(
             "%s: bodies are so large that its prefetch of %d can hold %.0f times max_bytes; this prefetch cannot "
             "shrink, so set prefetch=%d if memory is short",
             where,
             self.size,
             excess,
-            self.fitting,
+            self.max_size_by_bytes,
         )
 
-    def wanted(self, empty: bool, settled: int, now: float) -> int:
-        """Return the best prefetch. `empty`: no messages wait in this process. `settled`: number of settled messages on
-        this channel. `now`: seconds of any clock."""
-        self._measure(settled, now)
-        if self.fixed or now < self._rests_until:
+    def best_size(self, is_buffer_empty: bool, settled_count: int, now: float) -> int:
+        """Return the best prefetch.
+
+        `is_buffer_empty`: no messages wait in this process. `settled_count`: number of settled messages on this
+        channel. `now`: seconds of any clock.
+        """
+        self._measure_pace(settled_count, now)
+        if self.is_fixed or now < self._cooldown_until:
             return self.size
-        limit = min(self.most + self.waiting, self.fitting, _MOST)
+        limit = min(self.max_size + self.held_count, self.max_size_by_bytes, _MAX_PREFETCH)
         if self.size > limit + limit // 2:
             return limit
-        enough = min(limit, self.size * _GROWTH, int(self._pace * self._ahead))
-        worth = enough >= 2 * self.size or enough == limit
-        return max(self.size, enough) if empty and worth else self.size
+        target = min(limit, self.size * _GROWTH_FACTOR, int(self._pace * self._seconds_ahead))
+        is_worth_changing = target >= 2 * self.size or target == limit
+        return max(self.size, target) if is_buffer_empty and is_worth_changing else self.size
 
-    def beside(self, waiting: int) -> int:
-        """Return a prefetch that leaves room for the workers beside so many waiting messages."""
-        self.waiting = waiting
-        if self.fixed or waiting + self._least <= self.size:
+    def size_beside_held(self, held_count: int) -> int:
+        """Return a prefetch that keeps the workers busy beside `held_count` messages that wait for a retry or
+        a limit.
+        """
+        self.held_count = held_count
+        if self.is_fixed or held_count + self._min_size <= self.size:
             return self.size
-        return max(self.size, min(self.most + waiting, self.fitting, _MOST, 2 * waiting + self._least))
+        return max(
+            self.size,
+            min(self.max_size + held_count, self.max_size_by_bytes, _MAX_PREFETCH, 2 * held_count + self._min_size),
+        )
 
-    def wider(self, ready: int, held: int) -> int:
+    def size_for_next_channel(self, ready: int, max_held: int) -> int:
         """Return the prefetch for the next channel, if a waiting key fills this one and `ready` messages are behind it.
-        `held`: how many messages may wait."""
-        return min(max(4 * self.size, 2 * (self.size + ready)), held + self._first, self.fitting, _MOST)
+        `max_held`: how many messages may wait."""
+        return min(
+            max(4 * self.size, 2 * (self.size + ready)),
+            max_held + self._initial_size,
+            self.max_size_by_bytes,
+            _MAX_PREFETCH,
+        )
 
-    def _measure(self, settled: int, now: float) -> None:
-        count = settled - self._settled
-        if count < 0 or not self._since:  # a new channel
-            self._settled = settled
-            self._since = now
-        elif count >= max(self.size, _SAMPLE):
-            self._pace = count / max(now - self._since, 1e-6)
-            self._settled = settled
-            self._since = now
+    def _measure_pace(self, settled_count: int, now: float) -> None:
+        count = settled_count - self._sample_start_count
+        if count < 0 or not self._sample_started_at:  # a new channel
+            self._sample_start_count = settled_count
+            self._sample_started_at = now
+        elif count >= max(self.size, _MIN_SAMPLE_SIZE):
+            self._pace = count / max(now - self._sample_started_at, 1e-6)
+            self._sample_start_count = settled_count
+            self._sample_started_at = now
 
-    def rest(self, now: float) -> None:
-        """Note that the prefetch could not be changed now."""
-        self._rests_until = now + _REST
+    def start_cooldown(self, now: float) -> None:
+        """Record that the prefetch could not be changed now, so that the next try waits."""
+        self._cooldown_until = now + _COOLDOWN_SECONDS
 
     def shrink(self) -> None:
-        """Note that messages have waited for too long. If the prefetch can be changed, it drops to the minimum and
-        grows again with the pace."""
-        if self.changes:
-            self.fixed = False
-            self.size = self._least
+        """Record that messages have waited for too long.
+
+        If the prefetch can be changed, it drops to the minimum and grows again with the pace.
+        """
+        if self.can_replace_consumer:
+            self.is_fixed = False
+            self.size = self._min_size
             self._pace = 0.0
-            self._since = 0.0
+            self._sample_started_at = 0.0
 
 
 class Consumer:
-    """The consumer of a queue on a channel.
+    """The consumer of a queue on a channel. It is cancelled and started again to change the prefetch.
 
-    - `holding`: nothing may be acknowledged now. `go_on` is called when that is over.
-    - `paused`: call `resume` after each acknowledgement. `occupied`: it stays paused, because no worker is free.
-    - `last`: returns the last received tag. `untold`: returns how many tags between two are not acknowledged.
+    - `defers_acks`: nothing may be acknowledged now. `on_acks_allowed` is called when that is over.
+    - `is_paused`: it is cancelled until the prefetch has capacity again. Call `resume` after each acknowledgement.
+    - `waits_for_worker`: it stays paused, because no worker is free.
+    - `last_tag` returns the last received tag. `count_unacked` returns how many tags between two are not acknowledged.
     - `lifts_timeout`: it asks the queue never to take its messages back.
     """
 
     def __init__(
         self,
         channel: Channel,
-        plan: Plan,
-        window: Window,
+        plan: TopologyPlan,
+        window: PrefetchWindow,
         server_version: tuple[int, ...],
         *,
-        last: Callable[[], int],
-        untold: Callable[[int, int], int],
-        go_on: Callable[[], None],
+        last_tag: Callable[[], int],
+        count_unacked: Callable[[int, int], int],
+        on_acks_allowed: Callable[[], None],
         lifts_timeout: bool,
     ) -> None:
         self._channel = channel
         self._plan = plan
         self._window = window
-        self._last = last
-        self._untold = untold
-        self._go_on = go_on
-        self._version = server_version
+        self._last_tag = last_tag
+        self._count_unacked = count_unacked
+        self._on_acks_allowed = on_acks_allowed
+        self._server_version = server_version
         self._lifts_timeout = lifts_timeout
-        self._tag = ""
-        self._before = 0  # the last tag of an earlier consumer
-        self._prefetch = window.size
-        self._resizing: asyncio.Task[None] | None = None
-        self._ended = False
-        self.holding = False
-        self.paused = False
-        self.occupied = False
+        self._consumer_tag = ""  # empty while no consumer runs
+        self._earlier_last_tag = 0  # the last tag of an earlier consumer
+        self._prefetch = window.size  # of the running consumer
+        self._change_task: asyncio.Task[None] | None = None  # replaces the consumer
+        self._is_cancelled = False  # for good, by `cancel`
+        self.defers_acks = False
+        self.is_paused = False
+        self.waits_for_worker = False
 
-    async def begin(self, prefetch: int | None = None) -> None:
+    async def start(self, prefetch: int | None = None) -> None:
         """Start the consumer. Returns after the server's ConsumeOk. `prefetch`: instead of the window's. Raises a
         `BrokerError`."""
         source = self._plan.source
         tag = f"{self._plan.queue[:100]}-{secrets.token_hex(4)}"
         arguments: dict[str, FieldValue] = {"x-priority": source.consumer_priority} if source.consumer_priority else {}
-        if source.type == "classic" and self._plan.declare == "declare" and () < self._version < (4, 0):
+        if source.type == "classic" and self._plan.declare == "declare" and () < self._server_version < (4, 0):
             arguments["x-cancel-on-ha-failover"] = True  # like `forbid_restart`; other queues refuse this
         if self._lifts_timeout:
             arguments |= LIFTED_TIMEOUT
         self._prefetch = prefetch or self._window.size
         await self._channel.qos(self._prefetch)
-        self._before = self._last()
+        self._earlier_last_tag = self._last_tag()
         await self._channel.consume(self._plan.queue, tag, arguments=arguments, exclusive=source.exclusive_consumer)
-        self._tag = tag
+        self._consumer_tag = tag
         await self._forbid_restart()
 
     async def _forbid_restart(self) -> None:
@@ -265,133 +291,156 @@ class Consumer:
             await self._channel.forbid_restart()
 
     @property
-    def busy(self) -> bool:
+    def is_changing(self) -> bool:
         """Whether the consumer is being changed or is ending."""
-        return self._resizing is not None or self._ended
+        return self._change_task is not None or self._is_cancelled
 
-    def look(self, empty: bool, settled: int) -> None:
-        """Change the prefetch if that is useful; see `Window.wanted`."""
-        if self.busy or self.paused:
+    def adjust_prefetch(self, is_buffer_empty: bool, settled_count: int) -> None:
+        """Change the prefetch if that is useful; see `PrefetchWindow.best_size`."""
+        if self.is_changing or self.is_paused:
             return
         window = self._window
-        wanted = window.wanted(empty, settled, asyncio.get_running_loop().time())
-        if wanted != window.size or self._leaves_room(wanted):
-            self._start(self._resize(wanted))
+        wanted = window.best_size(is_buffer_empty, settled_count, asyncio.get_running_loop().time())
+        if wanted != window.size or self._has_unused_capacity(wanted):
+            self._start_change(self._resize(wanted))
 
-    def make_room(self, waiting: int) -> None:
-        """Raise the prefetch if it is used up, and keeps messages from free workers."""
-        wanted = self._window.beside(waiting)
-        if self.busy:
+    def grow_beside_held(self, held_count: int) -> None:
+        """Raise the prefetch if `held_count` messages, which wait for a retry or a limit, keep others from free
+        workers.
+        """
+        wanted = self._window.size_beside_held(held_count)
+        if self.is_changing:
             return
-        if self.paused:
+        if self.is_paused:
             self._window.size = wanted
             self.resume()
-        elif (wanted > self._window.size or self._leaves_room(wanted)) and self.is_full():
-            self._start(self._resize(wanted))
+        elif (wanted > self._window.size or self._has_unused_capacity(wanted)) and self.is_full():
+            self._start_change(self._resize(wanted))
 
-    def _leaves_room(self, wanted: int) -> bool:
-        """Return whether this consumer began beside older deliveries, whose places have become free since."""
-        return self._prefetch < wanted and self._prefetch < wanted - self._older()
+    def _has_unused_capacity(self, wanted: int) -> bool:
+        """Return whether this consumer started with a reduced prefetch beside older deliveries that are settled
+        by now.
+        """
+        return self._prefetch < wanted and self._prefetch < wanted - self._count_older()
 
     def is_full(self) -> bool:
-        """Return whether the whole prefetch is out."""
-        return self._untold(self._before + 1, self._last()) >= self._prefetch
+        """Return whether the whole prefetch has arrived and is not acknowledged."""
+        return self._count_unacked(self._earlier_last_tag + 1, self._last_tag()) >= self._prefetch
 
-    def shrink(self, then: Callable[[], Awaitable[None]]) -> None:
-        """Stop deliveries, call `then`, and start again with the smallest prefetch when there is room. Not allowed
-        while `busy`."""
-        self._start(self._shrink(then))
+    def shrink(self, after_pause: Callable[[], Awaitable[None]]) -> None:
+        """Stop deliveries, call `after_pause`, and start again with the smallest prefetch when there is capacity.
+
+        Not allowed while `is_changing`.
+        """
+        self._start_change(self._shrink(after_pause))
 
     def resume(self) -> None:
         """Check whether to start again, after an acknowledgement."""
-        if self.paused and not self.busy and not self.occupied and (room := self._room()) > 0:
-            self.paused = False
-            self._start(self.begin(room))
+        if (
+            self.is_paused
+            and not self.is_changing
+            and not self.waits_for_worker
+            and (capacity := self._free_capacity()) > 0
+        ):
+            self.is_paused = False
+            self._start_change(self.start(capacity))
 
-    def _room(self) -> int:
-        return self._window.size - self._untold(1, self._last())
+    def _free_capacity(self) -> int:
+        return self._window.size - self._count_unacked(1, self._last_tag())
 
-    def _older(self) -> int:
+    def _count_older(self) -> int:
         """Return how many unsettled deliveries belong to earlier consumers."""
-        last = self._last()
-        return self._untold(1, last) - self._untold(self._before + 1, last)
+        last = self._last_tag()
+        return self._count_unacked(1, last) - self._count_unacked(self._earlier_last_tag + 1, last)
 
-    def _start(self, change: Coroutine[Any, Any, None]) -> None:
-        self._resizing = self._channel.tasks.spawn("changing the prefetch", self._changed(change))
+    def _start_change(self, change: Coroutine[Any, Any, None]) -> None:
+        self._change_task = self._channel.tasks.spawn("changing the prefetch", self._run_change(change))
 
-    async def _changed(self, change: Coroutine[Any, Any, None]) -> None:
+    async def _run_change(self, change: Coroutine[Any, Any, None]) -> None:
         try:
             await change
         except BrokerError as error:  # the channel was closed; the next one uses the new prefetch
             log.debug("%s: changing the prefetch: %s", self._plan.where, error)
-        self._resizing = None
-        self.holding = False
-        self._go_on()
+        self._change_task = None
+        self.defers_acks = False
+        self._on_acks_allowed()
         self.resume()
 
     async def _resize(self, wanted: int) -> None:
-        self.holding = True
-        if not await self._all_out():
-            self._window.rest(asyncio.get_running_loop().time())
+        """Replace the consumer by one with the prefetch `wanted`.
+
+        For a smaller one, it pauses until there is capacity.
+        """
+        self.defers_acks = True
+        if not await self._wait_until_full():
+            self._window.start_cooldown(asyncio.get_running_loop().time())
             return
         grows = wanted > self._window.size
         self._window.size = wanted
-        await self._end()
+        await self._cancel_on_server()
         if grows:
-            await self.begin()
+            await self.start()
         else:
-            self.paused = True
+            self.is_paused = True
 
-    async def _shrink(self, then: Callable[[], Awaitable[None]]) -> None:
-        self.holding = True
-        await self._all_out()  # this may change the order, but the waiting messages are more important
-        if self._ended:
+    async def _shrink(self, after_pause: Callable[[], Awaitable[None]]) -> None:
+        self.defers_acks = True
+        await self._wait_until_full()  # this may change the order, but the waiting messages are more important
+        if self._is_cancelled:
             return
         self._window.shrink()
-        await self._end()
-        self.holding = False
-        self.paused = True
-        await then()
+        await self._cancel_on_server()
+        self.defers_acks = False
+        self.is_paused = True
+        await after_pause()
 
-    async def _end(self) -> None:
-        tag = self._tag
-        self._tag = ""
+    async def _cancel_on_server(self) -> None:
+        tag = self._consumer_tag
+        self._consumer_tag = ""
         if tag:
             await self._channel.cancel(tag)
 
-    async def _all_out(self) -> bool:
-        end = asyncio.get_running_loop().time() + _PATIENCE
-        while self._tag and not self.is_full():
-            if self._ended or self._channel.closed is not None or asyncio.get_running_loop().time() > end:
+    async def _wait_until_full(self) -> bool:
+        """Wait briefly until the whole prefetch has arrived, so that no delivery is in transit.
+
+        Return whether it has.
+        """
+        deadline = asyncio.get_running_loop().time() + _FILL_TIMEOUT_SECONDS
+        while self._consumer_tag and not self.is_full():
+            if self._is_cancelled or self._channel.closed is not None or asyncio.get_running_loop().time() > deadline:
                 return False
-            await asyncio.sleep(0.001)  # do not report each delivery
+            await asyncio.sleep(0.001)  # polls, so that the deliveries need not notify us
         return True
 
     async def cancel(self) -> None:
         """Stop the consumer. Returns when no more deliveries will come. Raises a `BrokerError`."""
-        self._ended = True
-        await self.rest()
-        await self._end()
+        self._is_cancelled = True
+        await self.wait_for_change()
+        await self._cancel_on_server()
 
     @property
-    def may_stay_behind(self) -> bool:
+    def may_outlive_channel(self) -> bool:
         """Whether the queue may keep this consumer after its channel has ended; see `KEEPS_DISPLACED`. A queue that
         others have declared is left out, because it may serve several consumers in turn."""
         is_single_active = self._plan.is_single_active_quorum and self._plan.declare == "declare"
-        return bool(self._tag) and is_single_active and self._version >= KEEPS_DISPLACED
+        return bool(self._consumer_tag) and is_single_active and self._server_version >= KEEPS_DISPLACED
 
     async def displace(self) -> None:
-        """Start a second consumer on the channel, which becomes active when this one has no messages. Returns when the
-        deliveries under way have arrived. Raises a `BrokerError`."""
-        await self._channel.consume(self._plan.queue, f"{self._tag}-last", arguments={"x-priority": _TOP_PRIORITY})
-        await self.heard()
+        """Start a second consumer on the channel, which becomes active when this one has no messages.
 
-    async def rest(self) -> None:
-        """Return when acknowledgements are no longer held back, or the server does not answer."""
-        if self._resizing is not None:
-            await asyncio.wait({self._resizing}, timeout=_ANSWER)
+        Returns when the deliveries in transit have arrived. Raises a `BrokerError`.
+        """
+        await self._channel.consume(
+            self._plan.queue, f"{self._consumer_tag}-last", arguments={"x-priority": _TOP_PRIORITY}
+        )
+        await self.round_trip()
 
-    async def heard(self) -> None:
+    async def wait_for_change(self) -> None:
+        """Return when acknowledgements are no longer deferred, or the server does not reply."""
+        if self._change_task is not None:
+            await asyncio.wait({self._change_task}, timeout=_REPLY_TIMEOUT_SECONDS)
+
+    async def round_trip(self) -> None:
         """Return when the server has read everything that was sent on the channel. Raises a `BrokerError`."""
         await self._channel.qos(self._window.size)
         await self._forbid_restart()

@@ -1,4 +1,7 @@
-"""Deliveries from RabbitMQ queues."""
+"""`RabbitDelivery`, and how it is made from a raw message of a queue.
+
+A message's *route* is its exchange and routing key. A *ladder* is the chain of retry queues of a subscription.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +12,19 @@ from streamfw.broker import Delivery, Order
 from streamfw.message import EXPIRES, ON_DEAD_LETTER, ORIGIN, REPLY_TO, Headers
 from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
 from streamfw_rabbit.amqp.message_headers import (
-    ATTEMPT,
+    ATTEMPT_HEADER,
     CC,
-    LEFT,
+    REMAINING_DELAY_HEADER,
+    add_expiration_header,
     key_of,
-    malformed,
+    malformed_headers,
     routes_before_detours,
     stored_route,
     times_returned,
     visible_headers,
-    with_expiration,
 )
 from streamfw_rabbit.topology.queue import KeyFrom
-from streamfw_rabbit.topology.retry_queues import Ladder
+from streamfw_rabbit.topology.retry_queues import RetryLadder
 
 
 class RabbitDelivery(Delivery, gc=False, kw_only=True):
@@ -46,12 +49,12 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
     @property
     def exchange(self) -> str:
         """The exchange that the message was published to. Empty for the default exchange, or if it cannot be read."""
-        return self._came_by()[0]
+        return self._published_route()[0]
 
     @property
     def routing_key(self) -> str:
         """The routing key of the message. Empty if it cannot be read."""
-        return self._came_by()[1]
+        return self._published_route()[1]
 
     @property
     def last_route(self) -> tuple[str, str]:
@@ -66,7 +69,7 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
         """Whether the server no longer knows the message by `routing_key`."""
         try:
             table = self.properties.headers
-            key = _origin(self.raw, table)[1]
+            key = _original_route(self.raw, table)[1]
             return key != self.raw.routing_key and not (self.was_retried and table.get(CC) == [key])
         except ValueError:
             return False
@@ -86,33 +89,34 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
         except ValueError:
             return None
 
-    def _came_by(self) -> tuple[str, str]:
+    def _published_route(self) -> tuple[str, str]:
         try:
-            return _origin(self.raw, self.properties.headers)
+            return _original_route(self.raw, self.properties.headers)
         except ValueError:
             return "", ""
 
 
-Make: TypeAlias = Callable[[RawDelivery, int], RabbitDelivery]
+# Gets a raw message and the id of its channel.
+DeliveryFactory: TypeAlias = Callable[[RawDelivery, int], RabbitDelivery]
 
 
-def _origin(raw: RawDelivery, table: Mapping[str, FieldValue]) -> tuple[str, str]:
+def _original_route(raw: RawDelivery, table: Mapping[str, FieldValue]) -> tuple[str, str]:
     """Return exchange and routing key of the first publish. Retry queues change both."""
     return stored_route(table) or (raw.exchange, raw.routing_key)
 
 
-def maker_of(
+def delivery_factory(
     name: str,
     ordered_by: Order | None,
     queue: str,
-    key: KeyFrom,
-    ladder: Ladder | None,
+    key_from: KeyFrom,
+    ladder: RetryLadder | None,
     dead_letter_key: str | None = None,
-) -> Make:
+) -> DeliveryFactory:
     """Return the function that makes deliveries for a subscription to `name` from messages of `queue`."""
-    by_routing_key = key == "routing_key"
+    by_routing_key = key_from == "routing_key"
     by_key = ordered_by == "key"
-    whole: Hashable | None = queue if ordered_by == "partition" else None
+    queue_lane: Hashable | None = queue if ordered_by == "partition" else None
 
     def make(raw: RawDelivery, channel_id: int) -> RabbitDelivery:
         table: Mapping[str, FieldValue] = {}
@@ -120,16 +124,16 @@ def maker_of(
         try:
             headers = raw.properties
             properties = headers
-            table = with_expiration(properties) if properties.expiration else properties.headers
+            table = add_expiration_header(properties) if properties.expiration else properties.headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
             properties = Properties()
-            headers = malformed(error)
+            headers = malformed_headers(error)
         key = None
         attempt = 1
         if table:
             key = key_of(table)
-            if ATTEMPT in table:
-                attempt = _attempt(raw, table, ladder)
+            if ATTEMPT_HEADER in table:
+                attempt = _trusted_attempt(raw, table, ladder)
         if key is None and by_routing_key:
             key = _routing_key(raw, table) or None  # missing, or not valid text
         return RabbitDelivery(
@@ -140,12 +144,12 @@ def maker_of(
             attempt=attempt,
             timestamp=properties.timestamp or 0.0,
             raw_headers=headers,
-            lane=key if by_key else whole,
+            lane=key if by_key else queue_lane,
             channel_id=channel_id,
             tag=raw.tag,
             raw=raw,
             properties=properties,
-            was_retried=ATTEMPT in table,
+            was_retried=ATTEMPT_HEADER in table,
             dead_letter_key=dead_letter_key,
             may_ask=properties.reply_to is not None or REPLY_TO in table,
             may_expire=EXPIRES in table,
@@ -154,7 +158,7 @@ def maker_of(
     return make
 
 
-def returns_of(raw: RawDelivery) -> int:
+def return_count(raw: RawDelivery) -> int:
     """Return how often a quorum queue has got a message back unsettled. 0 if its headers cannot be read."""
     try:
         return times_returned(raw.properties)
@@ -164,28 +168,28 @@ def returns_of(raw: RawDelivery) -> int:
 
 def _routing_key(raw: RawDelivery, table: Mapping[str, FieldValue]) -> str | None:
     try:
-        return _origin(raw, table)[1]
+        return _original_route(raw, table)[1]
     except ValueError:
         return None
 
 
-def _came_from(raw: RawDelivery, ladder: Ladder | None) -> bool:
+def _is_from_retry_queue(raw: RawDelivery, ladder: RetryLadder | None) -> bool:
     try:
         return ladder is not None and ladder.is_from(raw.exchange)
     except ValueError:
         return False
 
 
-def _attempt(raw: RawDelivery, table: Mapping[str, FieldValue], ladder: Ladder | None) -> int:
+def _trusted_attempt(raw: RawDelivery, table: Mapping[str, FieldValue], ladder: RetryLadder | None) -> int:
     """Return the attempt. Only messages from our own retry queues may set it, because others could be forged."""
-    value = table[ATTEMPT]
-    return value if type(value) is int and value > 1 and _came_from(raw, ladder) else 1
+    value = table[ATTEMPT_HEADER]
+    return value if type(value) is int and value > 1 and _is_from_retry_queue(raw, ladder) else 1
 
 
-def left_of(delivery: RabbitDelivery, ladder: Ladder) -> float:
-    """Return the remaining seconds of a pause, for a message from our retry queues."""
+def remaining_delay_of(delivery: RabbitDelivery, ladder: RetryLadder) -> float:
+    """Return the remaining seconds of a delay, for a message from our retry queues."""
     try:
-        value = delivery.properties.headers.get(LEFT)
+        value = delivery.properties.headers.get(REMAINING_DELAY_HEADER)
     except ValueError:
         return 0.0
-    return float(value) if isinstance(value, int) and _came_from(delivery.raw, ladder) else 0.0
+    return float(value) if isinstance(value, int) and _is_from_retry_queue(delivery.raw, ladder) else 0.0

@@ -7,15 +7,15 @@ import shlex
 
 from streamfw.broker import Subscription
 from streamfw.util.printable import one_line
-from streamfw_rabbit.topology.declarations import Plan
+from streamfw_rabbit.topology.declarations import TopologyPlan
 
-from .delivery import RabbitDelivery, returns_of
+from .delivery import RabbitDelivery, return_count
 
 log = logging.getLogger("streamfw.rabbit")
 
 
-def warn_of_limit(plan: Plan, subscription: Subscription, oldest: RabbitDelivery) -> None:
-    """Name the message that has returned most often, and the remedies."""
+def warn_near_delivery_limit(plan: TopologyPlan, subscription: Subscription, oldest: RabbitDelivery) -> None:
+    """Log a warning that names the message that has returned most often (`oldest`), and the remedies."""
     limit = plan.arguments.get("x-delivery-limit") if plan.declare == "declare" else "20 by default"
     remedy = "Let it finish before more restarts"
     if oldest.message_id:
@@ -26,5 +26,5 @@ def warn_of_limit(plan: Plan, subscription: Subscription, oldest: RabbitDelivery
         "delivery limit (%s), it and the fetched messages that wait behind it become dead letters, or are deleted if "
         "the queue has no dead letter exchange. %s. To prevent this, set attempts=, or move to a new queue with a "
         "higher delivery_limit=",
-        plan.where, oldest.message_id, oldest.key, plan.queue, returns_of(oldest.raw), limit, remedy,
+        plan.where, oldest.message_id, oldest.key, plan.queue, return_count(oldest.raw), limit, remedy,
     )  # fmt: skip

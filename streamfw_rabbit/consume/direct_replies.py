@@ -15,13 +15,13 @@ from streamfw.broker import Delivery, Health, Settlement, Source
 from streamfw.errors import BrokerClosed, BrokerUnavailable, SettleError
 from streamfw_rabbit.amqp.channel import Channel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.publish.confirm_channel import ConfirmChannel
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.publish.routing import REPLY_TO
 from streamfw_rabbit.settings import Settings
 
-from .delivery import maker_of
+from .delivery import delivery_factory
 
 
 class ReplySource(Source):
@@ -32,29 +32,32 @@ class ReplySource(Source):
         address: str,
         supervisor: ConnectionSupervisor,
         settings: Settings,
-        publishing: RabbitPublisher,
-        closed: Callable[[], bool],
+        publisher: RabbitPublisher,
+        is_connection_closed: Callable[[], bool],
     ) -> None:
         self._address = address
         self._supervisor = supervisor
-        self._publishing = publishing
-        self._connection_closed = closed
-        self._confirm_channel = ConfirmChannel(supervisor, settings, opened=self._consume, ended=self._ended)
-        self._make = maker_of(address, None, REPLY_TO, "header", None)
-        self._channel: Channel | None = None
-        self._waiter: asyncio.Future[None] | None = None
-        self._stopped = False
-        self._closed = False
-        publishing.add_inbox(address, self._confirm_channel)
+        self._publisher = publisher
+        self._is_connection_closed = is_connection_closed
+        self._confirm_channel = ConfirmChannel(
+            supervisor, settings, on_opened=self._consume, on_closed=self._on_channel_closed
+        )
+        self._make_delivery = delivery_factory(address, None, REPLY_TO, "header", None)
+        self._channel: Channel | None = None  # None until the first request, and after the channel has ended
+        self._waiter: asyncio.Future[None] | None = None  # `fetch` waits for it
+        self._is_stopped = False
+        self._is_closed = False
+        publisher.add_inbox(address, self._confirm_channel)
 
     async def _consume(self, channel: Channel) -> None:
         channel.on_delivery = self._wake
         self._channel = channel
         await channel.consume(REPLY_TO, "replies", no_ack=True)
 
-    def _ended(self, closed: Closed) -> None:
+    def _on_channel_closed(self, closed: CloseReason) -> None:
+        """Fail the requests that wait for a reply, because none can come any more."""
         self._channel = None
-        if not self._closed and self.forgot is not None:
+        if not self._is_closed and self.forgot is not None:
             self.forgot(BrokerUnavailable(f"the connection was lost before a reply came: {closed}"))
 
     def _wake(self) -> None:
@@ -64,16 +67,16 @@ class ReplySource(Source):
     @property
     def closed(self) -> bool:
         """Whether `close` was called."""
-        return self._closed
+        return self._is_closed
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`. After the channel has ended, no more replies come. That is no error, because the next
         request opens a new channel."""
-        while not self._stopped:
+        while not self._is_stopped:
             self._require_open()
             if self._channel is not None and self._channel.inbox:
                 # All replies at once, beyond any limit, because they cannot be returned.
-                return [self._make(raw, self._channel.channel_id) for raw in self._channel.take()]
+                return [self._make_delivery(raw, self._channel.channel_id) for raw in self._channel.take()]
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
         self._require_open()
@@ -85,7 +88,7 @@ class ReplySource(Source):
         return []
 
     def _require_open(self) -> None:
-        if self._closed or self._connection_closed():
+        if self._is_closed or self._is_connection_closed():
             raise BrokerClosed("this inbox for replies was closed")
 
     async def flush(self, deadline: float) -> None:
@@ -94,23 +97,23 @@ class ReplySource(Source):
 
     async def stop(self) -> None:
         """See `Source.stop`."""
-        self._stopped = True
+        self._is_stopped = True
         self._wake()
 
     async def close(self) -> None:
         """See `Source.close`."""
-        if self._closed:
+        if self._is_closed:
             return
         await self.stop()
-        self._closed = True
-        self._publishing.remove_inbox(self._address)
+        self._is_closed = True
+        self._publisher.remove_inbox(self._address)
         self._confirm_channel.close()
         if self._channel is not None:
             await self._channel.close()
 
     def health(self) -> Health:
         """See `Source.health`."""
-        if self._closed:
+        if self._is_closed:
             return Health(False, "closed")
-        up = self._supervisor.current is not None
-        return Health(True) if up else Health(False, self._supervisor.describe(), "away")
+        is_connected = self._supervisor.current is not None
+        return Health(True) if is_connected else Health(False, self._supervisor.describe(), "away")

@@ -1,11 +1,15 @@
-"""Durable notes about unsettled messages, in a queue beside theirs. RabbitMQ cannot change a message in its place.
+"""The attempt log: durable records about unsettled messages, in a queue beside theirs.
 
-Theory of operation
-    A writer publishes its changed notes as one *page*, and does not need to read first. A reader takes all pages, and
-    the newest note of each name counts. It publishes the result as one page, and then acknowledges the old ones. A page
-    that is taken is invisible to others, so readers exclude each other with an exclusive queue.
+RabbitMQ cannot change a message in its queue. So the attempts and delays of messages that are retried in the process
+are stored here, under a name for each message, and outlast the process.
 
-    Notes are an aid. If they cannot be read or written, messages are handled without them, and a warning says so.
+A writer publishes its changed records as one message, a *page*, and does not need to read first. A reader takes all
+pages, and the newest record of each name counts. It then *compacts* the log: it publishes the result as one page, and
+acknowledges the old ones. A page that is taken is invisible to others, so readers exclude each other with an exclusive
+queue as a lock.
+
+The records are an aid. If they cannot be read or written, messages are handled without them, and a warning says so. Log
+lines call them "notes".
 """
 
 from __future__ import annotations
@@ -21,40 +25,41 @@ import msgspec
 
 from streamfw.brokerkit import backoff
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, Pause
+from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, Rejected
 from streamfw.message import Outgoing
-from streamfw_rabbit.admin.dead_letters import Table
+from streamfw_rabbit.admin.dead_letters import QueueBrowser
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone, NotFound
 from streamfw_rabbit.publish.publisher import RabbitPublisher
-from streamfw_rabbit.topology.retry_queues import Ladder
+from streamfw_rabbit.topology.retry_queues import RetryLadder
 
-from .consumer import may_be_ours
+from .consumer import may_be_queue_damage
 
 log = logging.getLogger("streamfw.rabbit")
 
-_PATIENCE: Final = 3.0  # seconds that messages wait for a write, for the lock, and for the pages
-_KEPT: Final = 7 * 86_400  # seconds that a note outlasts its pause; a crash may leave notes of finished messages
-_MOST_NOTES: Final = 20_000  # of 50 bytes each, or up to 800 for a retry
-_PAGES: Final = 200  # a writer joins the pages after so many
-_MOST_PAGES: Final = 20_000
-_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
-_LOCKED: Final = (403, 405)  # by another channel of this connection, and by another connection
-_PERSISTENT: Final = 2
+_TIMEOUT_SECONDS: Final = 3.0  # how long messages wait for a write, for the lock, and for the pages
+# How long a record outlasts its delay; a crash may leave records of finished messages.
+_RETENTION_SECONDS: Final = 7 * 86_400
+_MAX_RECORDS: Final = 20_000  # of 50 bytes each, or up to 800 for a retry
+_PAGES_PER_COMPACTION: Final = 200  # a writer compacts the log after so many pages
+_MAX_PAGES_PER_READ: Final = 20_000
+_QUEUE_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
+_LOCKED_CODES: Final = (403, 405)  # by another channel of this connection, and by another connection
+_PERSISTENT: Final = 2  # AMQP's delivery mode
 # Queues over which a connection has ended. They are read on a connection of their own, also by later sources.
-_damaged: Final[set[str]] = set()
+_damaged_queues: Final[set[str]] = set()
 
 
-class Note(msgspec.Struct, frozen=True, array_like=True):
+class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
     """The stored state of a message, or a number about its queue.
 
-    - `count`: the next attempt, or that number. 0: the note was removed.
+    - `count`: the next attempt, or that number. 0: the record was removed.
     - `recovered`: as in `streamfw.brokerkit.suspects`.
     - `pause`: seconds after `written` (seconds since 1970) until the message is due.
-    - `returned`: the message's ``x-delivery-count`` when the note was written.
+    - `returned`: the message's ``x-delivery-count`` when the record was written.
     - `error`, `message_id`, `key`: of a retry, shortened and for people.
     """
 
@@ -67,235 +72,249 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     message_id: str = ""
     key: str | None = None
 
-    def pause_left(self) -> float:
-        """Return the seconds until the message is due. A writer's clock that is ahead adds nothing to the pause."""
+    def remaining_delay(self) -> float:
+        """Return the seconds until the message is due. A writer's clock that is ahead adds nothing to the delay."""
         return max(0.0, self.pause - max(0.0, time.time() - self.written))
 
 
-_decode: Final = msgspec.msgpack.Decoder(dict[str, Note]).decode
+_decode_page: Final = msgspec.msgpack.Decoder(dict[str, AttemptRecord]).decode
 
 
-def _merge(notes: dict[str, Note], page: Mapping[str, Note]) -> None:
-    for name, note in page.items():
-        if name not in notes or notes[name].written <= note.written:
-            notes[name] = note
+def _merge_newest(records: dict[str, AttemptRecord], page: Mapping[str, AttemptRecord]) -> None:
+    """Add the records of `page` to `records`, unless a newer one of that name is there."""
+    for name, record in page.items():
+        if name not in records or records[name].written <= record.written:
+            records[name] = record
 
 
-def _worth_keeping(notes: Mapping[str, Note]) -> dict[str, Note]:
-    """Return the notes that have not expired. If there are too many, those that are due last stay."""
-    oldest = time.time() - _KEPT
-    kept = [(name, note) for name, note in notes.items() if note.written + note.pause > oldest]
+def _without_expired(records: Mapping[str, AttemptRecord]) -> dict[str, AttemptRecord]:
+    """Return the records that have not expired. If there are too many, those that are due last stay."""
+    oldest = time.time() - _RETENTION_SECONDS
+    kept = [(name, record) for name, record in records.items() if record.written + record.pause > oldest]
     kept.sort(key=lambda pair: pair[1].written + pair[1].pause)
-    return dict(kept[-_MOST_NOTES:])
+    return dict(kept[-_MAX_RECORDS:])
 
 
-class Notebook:
-    """The notes of one queue, or of one group of a stream. Its queue is created with the first note. `read_only`: the
-    pages stay as they are."""
+class AttemptLog:
+    """The records of one queue, or of one group of a stream. Its own queue is created with the first record.
+
+    `ladder` supplies the names of the queues. With `read_only`, reading does not compact the log.
+    """
 
     def __init__(
-        self, ladder: Ladder, supervisor: ConnectionSupervisor, publishing: RabbitPublisher, read_only: bool = False
+        self, ladder: RetryLadder, supervisor: ConnectionSupervisor, publisher: RabbitPublisher, read_only: bool = False
     ) -> None:
         self._read_only = read_only
-        self._queue = ladder.notes
-        self._lock = ladder.notes_lock
+        self._queue = ladder.attempt_log_queue
+        self._lock_queue = ladder.attempt_log_lock
         self._supervisor = supervisor
-        self._publishing = publishing
+        self._publisher = publisher
         self._trouble = Trouble(log, f"storing pauses and attempts in queue {self._queue!r}")
-        self._unwritten: dict[str, Note] = {}
-        self._sending: dict[str, Note] = {}
-        self._writing = asyncio.Lock()
+        self._unwritten: dict[str, AttemptRecord] = {}  # by name; waits for the next page
+        self._sending: dict[str, AttemptRecord] = {}  # by name; the page that is being published
+        self._write_lock = asyncio.Lock()
         self._tasks = supervisor.tasks.child()
-        self._latest = 0.0  # the newest `Note.written`, which a later note exceeds whatever the clocks say
-        self._pages = 0
-        self._has_confirmed = False
-        self._declared = False
-        self._off = False
+        # The newest `AttemptRecord.written`, which a later record exceeds whatever the clocks say.
+        self._latest_written = 0.0
+        self._pages_written = 0  # by this object
+        self._has_confirmed = False  # the server has confirmed the latest page
+        self._is_declared = False  # reset by every failure
+        self._is_disabled = False  # after a permanent error, or `close`
 
-    def _failed(self, error: BrokerError) -> None:
-        self._declared = False
+    def _record_failure(self, error: BrokerError) -> None:
+        """Report a transient error as trouble. A permanent one turns the log off."""
+        self._is_declared = False
         if error.transient or isinstance(error, NotFound):
             self._trouble.failed(error)
-        elif not self._off:
-            self._off = True
+        elif not self._is_disabled:
+            self._is_disabled = True
             if not isinstance(error, BrokerClosed) and not self._read_only:
                 text = "%s; without the queues %r and %r, pauses end with the process, and crashes are not counted"
-                log.warning(text, error, self._queue, self._lock)
+                log.warning(text, error, self._queue, self._lock_queue)
 
     async def close(self) -> None:
-        """Store the remaining notes, if that is possible soon."""
-        await self.store()
-        self._off = True
+        """Store the remaining records, if that is possible soon."""
+        await self.flush()
+        self._is_disabled = True
         await self._tasks.close(timeout=1.0)
 
-    # -- writing
+    # Writing
 
-    def put(self, name: str, note: Note) -> None:
-        """Store a note soon."""
-        if self._off:
+    def put(self, name: str, record: AttemptRecord) -> None:
+        """Store a record soon, in the background."""
+        if self._is_disabled:
             return
-        self._latest = max(time.time(), self._latest + 1e-6)
-        self._unwritten[name] = msgspec.structs.replace(note, written=self._latest)
+        self._latest_written = max(time.time(), self._latest_written + 1e-6)
+        self._unwritten[name] = msgspec.structs.replace(record, written=self._latest_written)
         self._tasks.repeat("writing notes", self._keep_writing)
 
     def remove(self, name: str) -> None:
-        """Remove a note soon."""
-        self.put(name, Note(0))
+        """Remove a record soon, in the background."""
+        self.put(name, AttemptRecord(0))
 
-    async def store(self) -> bool:
-        """Wait for the notes that were put, and return whether they are stored. Does not wait during an outage."""
-        if self._off or self._trouble.text is not None:
+    async def flush(self) -> bool:
+        """Wait for the records that were put, and return whether they are stored. Does not wait during an outage."""
+        if self._is_disabled or self._trouble.text is not None:
             return False
-        if not self._unwritten and not self._writing.locked():
+        if not self._unwritten and not self._write_lock.locked():
             return True
-        writing = self._tasks.call("storing notes", self._write())
-        await asyncio.wait({writing}, timeout=_PATIENCE)
+        writing = self._tasks.call("storing notes", self._write_page())
+        await asyncio.wait({writing}, timeout=_TIMEOUT_SECONDS)
         if not writing.done():
-            self._trouble.failed(f"no confirm in {_PATIENCE:g} s")
+            self._trouble.failed(f"no confirm in {_TIMEOUT_SECONDS:g} s")
         return writing.done() and not writing.cancelled() and writing.result()
 
-    async def _keep_writing(self) -> Pause:
+    async def _keep_writing(self) -> StepResult:
         failures = 0
-        while (self._unwritten or self._writing.locked()) and not self._off:
-            if await self._write():
+        while (self._unwritten or self._write_lock.locked()) and not self._is_disabled:
+            if await self._write_page():
                 failures = 0
             else:
                 await asyncio.sleep(backoff(failures))
                 failures += 1
         return DONE
 
-    async def _write(self) -> bool:
-        async with self._writing:
+    async def _write_page(self) -> bool:
+        """Publish the unwritten records as one page, and return whether that worked.
+
+        After a failure they stay unwritten.
+        """
+        async with self._write_lock:
             if not self._unwritten:
                 return True
             self._sending = self._unwritten
             self._unwritten = {}
             try:
-                await self._send(self._sending)
+                await self._publish_page(self._sending)
             except Exception as error:
-                self._unwritten = _worth_keeping(self._sending | self._unwritten)
+                self._unwritten = _without_expired(self._sending | self._unwritten)
                 if not isinstance(error, BrokerError):
                     raise
-                self._failed(error)
+                self._record_failure(error)
                 return False
             finally:
                 self._sending = {}
         self._trouble.worked()
-        self._pages += 1
-        if self._pages % _PAGES == 0:
+        self._pages_written += 1
+        if self._pages_written % _PAGES_PER_COMPACTION == 0:
             self._tasks.spawn("joining notes", self.read())
         return True
 
     async def create(self) -> None:
-        """Create the queue before the first note, because the server logs an error for each read of a missing one."""
+        """Create the queue before the first record, because the server logs an error for each read of a missing one."""
         try:
             await self._declare()
         except BrokerError as error:
             if not error.transient:
-                self._failed(error)
+                self._record_failure(error)
 
     async def _declare(self) -> None:
         queue = self._queue
-        if not self._declared and not self._off:
+        if not self._is_declared and not self._is_disabled:
             # With an exchange of its own, the user needs no right for the default one.
             async with self._supervisor.declarations(f"declaring queue {queue!r}") as channel:
-                await channel.queue_declare(queue, durable=True, arguments=dict(_ARGUMENTS))
+                await channel.queue_declare(queue, durable=True, arguments=dict(_QUEUE_ARGUMENTS))
                 await channel.exchange_declare(queue, exchange_type="fanout", durable=True)
                 await channel.queue_bind(queue, queue)
-            self._declared = True
-            self._publishing.keeper.keep(queue)
+            self._is_declared = True
+            self._publisher.keep_alive.keep(queue)
 
-    async def _send(self, page: Mapping[str, Note]) -> None:
+    async def _publish_page(self, page: Mapping[str, AttemptRecord]) -> None:
         await self._declare()
         queue = self._queue
-        apart = not self._has_confirmed  # a queue without a leader would block the channel of all publishes
+        on_own_channel = not self._has_confirmed  # a queue without a leader would block the channel of all publishes
         message = Outgoing(name=queue, body=msgspec.msgpack.encode(page), message_id="notes", stored=True)
-        failed = await self._publishing.send(queue, "", message, Properties(delivery_mode=_PERSISTENT), apart)
-        self._has_confirmed = failed is None
-        if isinstance(failed, Rejected) and isinstance(failed.__cause__, BrokerError):
-            raise failed.__cause__
-        if failed is not None:
-            raise BrokerUnavailable(str(failed))
+        error = await self._publisher.send(queue, "", message, Properties(delivery_mode=_PERSISTENT), on_own_channel)
+        self._has_confirmed = error is None
+        if isinstance(error, Rejected) and isinstance(error.__cause__, BrokerError):
+            raise error.__cause__
+        if error is not None:
+            raise BrokerUnavailable(str(error))
 
-    # -- reading
+    # Reading
 
-    async def read(self) -> dict[str, Note]:
-        """Return the notes of all processes, as far as they can be read."""
-        notes: dict[str, Note] = {}
-        if self._off:
-            return notes
-        own = self._sending | self._unwritten
-        await self.store()
-        taken = asyncio.Event()
-        joining = self._tasks.spawn("reading notes", self._join(notes, taken))
-        joining.add_done_callback(lambda _: taken.set())
+    async def read(self) -> dict[str, AttemptRecord]:
+        """Return the records of all processes by name, as far as they can be read."""
+        records: dict[str, AttemptRecord] = {}
+        if self._is_disabled:
+            return records
+        merged = self._sending | self._unwritten
+        await self.flush()
+        pages_read = asyncio.Event()
+        reading = self._tasks.spawn("reading notes", self._read_and_compact(records, pages_read))
+        reading.add_done_callback(lambda _: pages_read.set())
         try:
-            async with asyncio.timeout(2 * _PATIENCE):
-                await taken.wait()
+            async with asyncio.timeout(2 * _TIMEOUT_SECONDS):
+                await pages_read.wait()
         except TimeoutError:
             log.warning("queue %r does not answer; messages are handled without their notes", self._queue)
-        _merge(own, notes)
-        self._latest = max([self._latest, *(note.written for note in own.values())])
-        return {name: note for name, note in own.items() if note.count}
+        _merge_newest(merged, records)
+        self._latest_written = max([self._latest_written, *(record.written for record in merged.values())])
+        return {name: record for name, record in merged.items() if record.count}
 
-    async def _join(self, notes: dict[str, Note], taken: asyncio.Event) -> None:
-        """Fill `notes`, set `taken`, and replace the pages by one."""
-        end = time.monotonic() + _PATIENCE
+    async def _read_and_compact(self, records: dict[str, AttemptRecord], pages_read: asyncio.Event) -> None:
+        """Fill `records`, set `pages_read`, and replace the pages by one.
+
+        Tries again while another reader has the lock.
+        """
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
         while True:
             exists = False
-            apart = self._read_only or self._queue in _damaged
-            on = self._supervisor.on_own_connection if apart else self._supervisor.declarations
+            on_own_connection = self._read_only or self._queue in _damaged_queues
+            open_channel = self._supervisor.on_own_connection if on_own_connection else self._supervisor.declarations
             try:
-                async with on(f"reading queue {self._queue!r}") as channel:
+                async with open_channel(f"reading queue {self._queue!r}") as channel:
                     await channel.queue_declare(self._queue, passive=True)
                     exists = True
-                    await self._join_locked(channel, notes, taken)
+                    await self._read_and_compact_locked(channel, records, pages_read)
                 return
             except BrokerError as error:
                 if isinstance(error, NotFound) and not exists:
                     return
-                if isinstance(error, ChannelGone) and may_be_ours(error.closed):
-                    _damaged.add(self._queue)
-                locked = isinstance(error, NotFound) or (
-                    isinstance(error, ChannelGone) and error.closed.code in _LOCKED
+                if isinstance(error, ChannelGone) and may_be_queue_damage(error.closed):
+                    _damaged_queues.add(self._queue)
+                is_locked = isinstance(error, NotFound) or (
+                    isinstance(error, ChannelGone) and error.closed.code in _LOCKED_CODES
                 )
-                if locked and time.monotonic() < end:
+                if is_locked and time.monotonic() < deadline:
                     await asyncio.sleep(random.uniform(0.01, 0.05))
-                elif error.transient or locked:
+                elif error.transient or is_locked:
                     log.warning("%s; messages are handled without their notes", error)
                     return
                 else:
-                    self._failed(error)
+                    self._record_failure(error)
                     return
 
-    async def _join_locked(self, channel: DeclaringChannel, notes: dict[str, Note], taken: asyncio.Event) -> None:
+    async def _read_and_compact_locked(
+        self, channel: DeclaringChannel, records: dict[str, AttemptRecord], pages_read: asyncio.Event
+    ) -> None:
         # The lock is deleted with its consumer, so it ends with this channel, whatever happens.
-        await channel.queue_declare(self._lock, exclusive=True, auto_delete=True, arguments={"x-expires": 10_000})
-        await channel.basic_consume(self._lock, _ignore, no_ack=True, exclusive=True, consumer_tag="lock")
-        table = Table(channel, self._queue)
-        pages = await table.take(_MOST_PAGES)
+        await channel.queue_declare(self._lock_queue, exclusive=True, auto_delete=True, arguments={"x-expires": 10_000})
+        await channel.basic_consume(self._lock_queue, _ignore, no_ack=True, exclusive=True, consumer_tag="lock")
+        browser = QueueBrowser(channel, self._queue)
+        pages = await browser.take(_MAX_PAGES_PER_READ)
         for page in pages:
             try:
-                _merge(notes, _decode(page.body))
+                _merge_newest(records, _decode_page(page.body))
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
                 log.warning("a message in queue %r is no page of notes, and is dropped: %s", self._queue, error)
         if self._read_only:
-            await table.give_back()
+            await browser.requeue_remaining()
         else:
-            taken.set()
-            if await self._rewrite(notes):
+            pages_read.set()
+            if await self._rewrite(records):
                 for page in pages:
-                    await table.end(page)
+                    await browser.ack(page)
             else:
-                await table.give_back()
+                await browser.requeue_remaining()
         await channel.basic_cancel("lock")
 
-    async def _rewrite(self, notes: Mapping[str, Note]) -> bool:
-        """Publish the notes as one page. Return False if that has failed, or would keep other readers waiting."""
+    async def _rewrite(self, records: Mapping[str, AttemptRecord]) -> bool:
+        """Publish the records as one page. Return False if that has failed, or would keep other readers waiting."""
         try:
-            if kept := _worth_keeping({name: note for name, note in notes.items() if note.count}):
-                async with asyncio.timeout(_PATIENCE / 2):
-                    await self._send(kept)
+            if kept := _without_expired({name: record for name, record in records.items() if record.count}):
+                async with asyncio.timeout(_TIMEOUT_SECONDS / 2):
+                    await self._publish_page(kept)
         except (BrokerError, TimeoutError):
             return False
         return True

@@ -1,17 +1,18 @@
-"""Keeps the server's ``consumer_timeout`` from deliveries that must stay in this process.
+"""Keeps the server's ``consumer_timeout`` from applying to deliveries that must stay in this process.
 
 Theory of operation
-    With an order, messages wait here behind a slow or failing one of their key. They cannot be given back singly. If
-    the server took them back, another process would begin keys that still run here. A quorum queue would also count a
-    delivery for each message, until messages that never began became dead letters.
+    For an ordered subscriber, messages wait here behind a slow or failing one of their key. They cannot be requeued
+    singly. If the server took them back, another process would start keys that still run here. A quorum queue would
+    also count a delivery for each message, until messages that never started became dead letters.
 
     Before 4.3, the timeout belongs to the channel, and covers the deliveries that have no acknowledgement. In an AMQP
     transaction, an acknowledgement reaches the queue only with the commit. So late deliveries are *parked*: they are
     acknowledged in a transaction that is never committed. For the queue they stay unsettled, and they return if the
-    channel ends. Real acknowledgements are sent between a rollback and a commit, and then the rest is parked again.
+    channel ends. Real acknowledgements are sent between a rollback and a commit, and then the remainder is parked
+    again.
 
     The server may check its timeout in the moment between the rollback and the parking. So all of it is one write, and
-    such writes have a pause between them. A channel cannot leave transactions, so they begin with the first late
+    such writes have a delay between them. A channel cannot leave transactions, so they begin with the first late
     delivery.
 """
 
@@ -26,10 +27,10 @@ from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.channel import Channel
 from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 
-from .acknowledgements import Frames
+from .acknowledgements import Acks
 
-_PAUSE: Final = 0.05  # seconds between two commits while deliveries are parked
-_ANSWER: Final = 2.0  # seconds for the server to answer
+_COMMIT_INTERVAL_SECONDS: Final = 0.05  # between two commits while deliveries are parked
+_REPLY_TIMEOUT_SECONDS: Final = 2.0  # for the server's reply to a commit
 
 
 def can_park(server_version: tuple[int, ...]) -> bool:
@@ -38,51 +39,53 @@ def can_park(server_version: tuple[int, ...]) -> bool:
 
 
 class Parking:
-    """Sends the acknowledgements of a channel that has had a late delivery."""
+    """Sends the acknowledgements of a channel that has had a *late* delivery, which is one near the
+    server's timeout.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._frames: Frames = []
-        self._rejected: list[int] = []
-        self._late = False
-        self._due = False
-        self._parked = 0  # the last tag that had arrived at the last look
-        self._sending: asyncio.Task[None] | None = None
+        self._pending_acks: Acks = []
+        self._pending_rejects: list[int] = []
+        self._has_late_delivery = False
+        self._is_commit_due = False
+        self._parked_through = 0  # the last tag that had arrived at the last check
+        self._commit_task: asyncio.Task[None] | None = None
 
-    def look(self, late: bool, last: int) -> None:
-        """Park the deliveries while one of them is `late`. `last`: the last received tag."""
-        changed = not self._late or last > self._parked
-        self._late = late
-        self._parked = last
-        if late and changed:
+    def check(self, has_late_delivery: bool, last_tag: int) -> None:
+        """Park all deliveries up to `last_tag` while one of them is late."""
+        changed = not self._has_late_delivery or last_tag > self._parked_through
+        self._has_late_delivery = has_late_delivery
+        self._parked_through = last_tag
+        if has_late_delivery and changed:
             self.acknowledge([])
 
-    def acknowledge(self, frames: Frames, rejected: Sequence[int] = ()) -> None:
+    def acknowledge(self, acks: Acks, rejected: Sequence[int] = ()) -> None:
         """Commit these acknowledgements and rejections soon."""
-        self._rejected += rejected
-        self._frames += frames
-        self._due = True
-        if self._sending is None or self._sending.done():
-            self._sending = self._channel.tasks.spawn("parking deliveries", self._send())
+        self._pending_rejects += rejected
+        self._pending_acks += acks
+        self._is_commit_due = True
+        if self._commit_task is None or self._commit_task.done():
+            self._commit_task = self._channel.tasks.spawn("parking deliveries", self._commit_while_due())
 
-    async def _send(self) -> None:
-        with suppress(BrokerError):  # the source hears of a closed channel by itself
-            while self._due:
-                frames = self._frames
-                self._frames = []
-                self._due = False
-                rejected = self._rejected
-                self._rejected = []
-                await self._channel.commit(frames, park=self._late, rejected=rejected)
-                if self._late:
-                    await asyncio.sleep(_PAUSE)
+    async def _commit_while_due(self) -> None:
+        with suppress(BrokerError):  # the source learns of a closed channel by itself
+            while self._is_commit_due:
+                acks = self._pending_acks
+                self._pending_acks = []
+                self._is_commit_due = False
+                rejected = self._pending_rejects
+                self._pending_rejects = []
+                await self._channel.commit(acks, park=self._has_late_delivery, rejected=rejected)
+                if self._has_late_delivery:
+                    await asyncio.sleep(_COMMIT_INTERVAL_SECONDS)
 
-    async def rest(self) -> None:
-        """Return when the acknowledgements are committed, or the server does not answer."""
-        if self._sending is not None:
-            await asyncio.wait({self._sending}, timeout=_ANSWER)
+    async def wait_for_commits(self) -> None:
+        """Return when the acknowledgements are committed, or the server does not reply."""
+        if self._commit_task is not None:
+            await asyncio.wait({self._commit_task}, timeout=_REPLY_TIMEOUT_SECONDS)
 
-    def end(self) -> None:
-        """Note that the channel has ended."""
-        if self._sending is not None:
-            self._sending.cancel()
+    def stop(self) -> None:
+        """Stop committing, because the channel has ended."""
+        if self._commit_task is not None:
+            self._commit_task.cancel()

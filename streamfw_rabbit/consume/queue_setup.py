@@ -8,35 +8,39 @@ from functools import partial
 from streamfw.contracts.supervisor import Supervisor
 from streamfw_rabbit.admin.dead_letters import try_adopting
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.publish.publisher import RabbitPublisher
-from streamfw_rabbit.topology.declarations import Plan, declare
-from streamfw_rabbit.topology.retry_queues import Ladder
-from streamfw_rabbit.topology.upkeep import Routes, Upkeep
+from streamfw_rabbit.topology.declarations import TopologyPlan, declare_plan
+from streamfw_rabbit.topology.retry_queues import RetryLadder
+from streamfw_rabbit.topology.upkeep import RouteMonitor, RouteRestorer
 
-from .consumer import may_be_ours, try_on_own_connection
+from .consumer import may_be_queue_damage, try_on_own_connection
 
 
 class QueueSetup:
-    """What a source needs on the server, whichever channel it uses. `ladder`: its retry queues, if it has any."""
+    """Sets up what a source needs on the server, whichever channel it uses.
+
+    - `ladder`: the source's retry queues, if it has any.
+    - `route_monitor`: runs `route_restorer`, which restores the queue's deleted exchanges and bindings.
+    """
 
     def __init__(
         self,
-        plan: Plan,
-        ladder: Ladder | None,
+        plan: TopologyPlan,
+        ladder: RetryLadder | None,
         consuming: ConnectionSupervisor,
-        publishing: RabbitPublisher,
-        upkeep: Upkeep,
-        routes: Routes,
+        publisher: RabbitPublisher,
+        route_monitor: RouteMonitor,
+        route_restorer: RouteRestorer,
     ) -> None:
         self._plan = plan
         self._ladder = ladder
         self._consuming = consuming
-        self._publishing = publishing
-        self._upkeep = upkeep
-        self._routes = routes
-        self._is_suspect = False
-        self._adopting: asyncio.Task[None] | None = None
+        self._publisher = publisher
+        self._route_monitor = route_monitor
+        self._route_restorer = route_restorer
+        self._may_be_damaged = False
+        self._adopt_task: asyncio.Task[None] | None = None
 
     @property
     def _own_exchange(self) -> str | None:
@@ -44,52 +48,52 @@ class QueueSetup:
         return self._plan.exchange if self._plan.declare == "declare" else None
 
     async def declare(self, server_version: tuple[int, ...]) -> None:
-        """Declare the queue, and tell the publisher of it. Raises a `BrokerError`."""
-        await declare(self._consuming, self._plan, server_version)
-        self._publishing.keeper.keep_for(self._plan)
+        """Declare the queue, and register it with the publisher. Raises a `BrokerError`."""
+        await declare_plan(self._consuming, self._plan, server_version)
+        self._publisher.keep_alive.keep_for(self._plan)
         if self._ladder is not None:
-            self._ladder.forget()  # other parts may have been deleted together with the queue
+            self._ladder.invalidate()  # other parts may have been deleted together with the queue
         if self._own_exchange is not None:
-            self._publishing.learn(self._own_exchange)
+            self._publisher.record_exchange(self._own_exchange)
 
-    # -- a broken queue, which ends the connection of all consumers
+    # A damaged queue, which ends the connection of all consumers
 
-    def note_end(self, closed: Closed) -> None:
-        """Suspect the queue if it may have caused this end of a channel."""
-        if may_be_ours(closed):
-            self._is_suspect = True
+    def record_channel_close(self, closed: CloseReason) -> None:
+        """Record that the queue may be damaged, if it may have caused this end of a channel."""
+        if may_be_queue_damage(closed):
+            self._may_be_damaged = True
 
-    async def try_if_suspect(self) -> None:
-        """Try a suspect queue on a separate connection, if one may use it. Raises a `BrokerError`."""
-        if self._is_suspect and not self._plan.source.exclusive:
+    async def probe_if_damaged(self) -> None:
+        """Try a queue that may be damaged on a separate connection, unless it is exclusive. Raises a `BrokerError`."""
+        if self._may_be_damaged and not self._plan.source.exclusive:
             await try_on_own_connection(self._consuming, self._plan)
 
-    def note_working(self) -> None:
-        """End the suspicion, because a consumer has started."""
-        self._is_suspect = False
+    def record_consumer_started(self) -> None:
+        """Record that the queue is not damaged, because a consumer has started."""
+        self._may_be_damaged = False
 
-    # -- work in the background
+    # Work in the background
 
-    def adopt_letters(self, owner: Supervisor) -> None:
+    def start_adopting_dead_letters(self, owner: Supervisor) -> None:
         """Take over dead letters that were stored before this name had a subscriber. Only the first call does that."""
-        if self._own_exchange is not None and self._adopting is None:
-            adopting = partial(try_adopting, self._consuming, self._publishing, self._own_exchange, self._plan.queue)
-            self._adopting = owner.repeat("taking over dead letters", adopting)
+        if self._own_exchange is not None and self._adopt_task is None:
+            step = partial(try_adopting, self._consuming, self._publisher, self._own_exchange, self._plan.queue)
+            self._adopt_task = owner.repeat("taking over dead letters", step)
 
     def stop_adopting(self) -> None:
         """Leave the remaining dead letters where they are."""
-        if self._adopting is not None:
-            self._adopting.cancel()
+        if self._adopt_task is not None:
+            self._adopt_task.cancel()
 
-    def keep_routes(self) -> None:
-        """Restore deleted exchanges and bindings, until `release_routes`."""
-        self._upkeep.add(self._routes)
+    def start_restoring_routes(self) -> None:
+        """Restore deleted exchanges and bindings, until `stop_restoring_routes`."""
+        self._route_monitor.add(self._route_restorer)
 
-    async def release_routes(self) -> None:
-        """Undo `keep_routes`."""
-        await self._upkeep.remove(self._routes)
+    async def stop_restoring_routes(self) -> None:
+        """Undo `start_restoring_routes`."""
+        await self._route_monitor.remove(self._route_restorer)
 
     @property
     def problem(self) -> str | None:
         """Why messages may not reach the queue."""
-        return self._routes.problem
+        return self._route_restorer.problem

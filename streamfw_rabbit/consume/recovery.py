@@ -1,24 +1,27 @@
-"""Continues messages that an earlier process had: their pauses, their attempts, and the search for one that kills.
+"""Continues messages that an earlier process had: their delays, their attempts, and the search for a poison message.
 
-Theory of operation
-    RabbitMQ only tells that a message was delivered before. It counts a drain like a crash, and a waiting message like
-    a running one. So the evidence is in the `Notebook`. A message that comes for the first time has no note, until it
-    waits for a retry in the process. Therefore the first crash counts for no message.
+The sources of queues and of streams use it. A *killer* is a message that crashes its process, and a *suspect* may be
+one. A *lane* is the deliveries of one key, which run one after another.
 
-    A *returned* message gets a note before it is delivered. The note describes the state after a crash, and is taken
-    back when the message is settled, waits for a retry, or leaves in good order. So a note that the next process finds
-    is true, and the rules of `streamfw.brokerkit.suspects` apply to it. A return without a note is no evidence,
-    because an orderly stop causes one too.
+RabbitMQ only reports that a message was delivered before. It counts a drain like a crash, and a waiting message like a
+running one. So the evidence is in the `AttemptLog`. A message that comes for the first time has no record there, until
+it waits for a retry in the process. Therefore the first crash counts for no message.
 
-    At first, only messages are delivered that can begin at once. A killer is among these, because the messages before
-    it were acknowledged. The number grows with the messages that have survived, so a backlog needs few writes. A crash
-    uses no attempt of such a larger group, and only makes the next process deliver its messages with care.
+A *returned* (redelivered) message gets a *crash record* before it is delivered. That record describes the state after a
+crash, and is undone when the message is settled, waits for a retry, or is released in good order. So a record that the
+next process finds is true, and the rules of `streamfw.brokerkit.suspects` apply to it. A return without a record is no
+evidence, because an orderly stop causes one too.
 
-    A message that cannot begin, because its pause lasts or its key waits, is delivered without a write.
+At first, only messages are delivered that can start at once. A killer is among these, because the messages before it
+were acknowledged. Their number per worker, the *stride*, grows with the messages that have survived, so a backlog needs
+few writes. A crash uses no attempt of such a larger group, and only makes the next process deliver its messages with
+care.
 
-    Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without an order, *worn*
-    messages are published again, which resets their count. With an order they must keep their place. Then they run one
-    by one, and the first death alone ends a killer, so that it costs the others only one return.
+A message that cannot start, because its delay lasts or its key waits, is delivered without a write.
+
+Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without ordering, messages near
+that limit are published again, which resets their count. With ordering they must keep their position. Then they run one
+by one, and the first crash alone ends a killer, so that it costs the others only one return.
 """
 
 from __future__ import annotations
@@ -34,308 +37,336 @@ from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit import Signal
 from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
 
-from .delivery import RabbitDelivery, returns_of
-from .notebook import Note, Notebook
+from .delivery import RabbitDelivery, return_count
+from .notebook import AttemptLog, AttemptRecord
 
 log = logging.getLogger("streamfw.rabbit")
 
-_LOOK: Final = 0.05  # seconds without a settlement until delivered messages may be waiting for a limit
-_WARY: Final = 100  # messages behind a suspect that are handled alone, if the delivery limit is near
+_STALL_SECONDS: Final = 0.05  # after this time without a settlement, delivered messages may be waiting for a limit
+_MAX_SOLO_AFTER_SUSPECT: Final = 100  # messages behind a suspect that are handled alone, if the delivery limit is near
 
 
-class _Case:
-    """A delivery and what is known about it. `ahead`: its note describes the state after a crash."""
+class _TrackedDelivery:
+    """A delivery and what is known about it."""
 
-    __slots__ = ("ahead", "delivery", "name", "note", "returned")
+    __slots__ = ("delivery", "has_crash_record", "name", "record", "was_returned")
 
-    def __init__(self, delivery: RabbitDelivery, returned: bool) -> None:
+    def __init__(self, delivery: RabbitDelivery, was_returned: bool) -> None:
         self.delivery = delivery
-        self.returned = returned
-        self.name = name_of(delivery)
-        self.note: Note | None = None
-        self.ahead = False
+        self.was_returned = was_returned
+        self.name = record_name_of(delivery)  # the name of its record in the attempt log
+        self.record: AttemptRecord | None = None  # as it was read, or stored for a retry; never the crash record
+        self.has_crash_record = False
 
     @property
     def recovered(self) -> int:
-        return 0 if self.note is None else self.note.recovered
+        """The crash count of its record, as in `streamfw.brokerkit.suspects`."""
+        return 0 if self.record is None else self.record.recovered
 
 
-def name_of(delivery: RabbitDelivery) -> str:
-    """Return the name of a message's note. Ids may be missing or repeated, so the content counts too."""
+def record_name_of(delivery: RabbitDelivery) -> str:
+    """Return the name of a message's record. Ids may be missing or repeated, so the content counts too."""
     identity = (delivery.message_id, delivery.key, float(delivery.timestamp), delivery.origin_headers())
     digest = hashlib.blake2b(ascii(identity).encode(), digest_size=10)
     digest.update(delivery.body)
     return digest.hexdigest()
 
 
-def _deliveries(cases: Iterable[_Case]) -> list[RabbitDelivery]:
-    return [case.delivery for case in cases]
+def _deliveries(entries: Iterable[_TrackedDelivery]) -> list[RabbitDelivery]:
+    return [entry.delivery for entry in entries]
 
 
-def _storable(text: str, size: int) -> str:
-    return text[:size].encode(errors="backslashreplace")[:size].decode(errors="ignore")
+def _truncate(text: str, max_bytes: int) -> str:
+    """Return `text` as valid UTF-8 of at most `max_bytes` bytes."""
+    return text[:max_bytes].encode(errors="backslashreplace")[:max_bytes].decode(errors="ignore")
 
 
 class Recovery:
     """Decides when the returned messages of one source are delivered. Others wait behind them, in `queue`.
 
-    - `worn`: from this ``x-delivery-count`` on, the server's delivery limit is near. None: there is no limit.
-    - `exclusive`: one process at a time has the messages.
+    - `near_limit_count`: from this ``x-delivery-count`` on, the server's delivery limit is near. None: there is no
+      limit.
+    - `is_exclusive`: one process at a time has the messages.
     - `commit`: makes the source's settlements durable.
-    - `renew`: publishes a copy of a message, and acknowledges the original. None: messages must keep their place.
-    - `noted`: the cases that have a note, by the id of their delivery. Call `settled` while there are any.
+    - `republish`: publishes a copy of a message, and acknowledges the original. None: messages must keep their
+      position.
     """
 
     def __init__(
         self,
         subscription: Subscription,
-        notebook: Notebook,
+        attempt_log: AttemptLog,
         *,
-        worn: int | None,
-        exclusive: bool,
+        near_limit_count: int | None,
+        is_exclusive: bool,
         commit: Callable[[], Awaitable[None]],
-        renew: Callable[[RabbitDelivery], None] | None = None,
+        republish: Callable[[RabbitDelivery], None] | None = None,
     ) -> None:
         self._subscription = subscription
-        self.notebook = notebook
-        self._worn = worn
-        self._exclusive = exclusive
+        self.attempt_log = attempt_log
+        self._near_limit_count = near_limit_count
+        self._is_exclusive = is_exclusive
         self._commit = commit
-        self._renew = renew
-        self._size = subscription.batch or 1
-        self._capacity = subscription.workers * self._size
-        self.queue: deque[_Case] = deque()
-        self.unread: list[_Case] = []
-        self.noted: dict[int, _Case] = {}
-        self._out: dict[int, _Case] = {}  # delivered with a note, and running or about to
-        self._waiting_lanes: set[Hashable] = set()
-        self._survived = 0
-        self._last_step = 0.0
-        self._crashes_seen = False
-        self._changes = 0  # of the queue by others, while `take` waits
-        self._progress = Signal()
-        self._suspects: list[_Case] = []  # those of the latest isolation
+        self._republish = republish
+        self._batch_size = subscription.batch or 1
+        self._capacity = subscription.workers * self._batch_size  # messages that all workers handle at once
+        self.queue: deque[_TrackedDelivery] = deque()  # not delivered to the pump yet, in order
+        self.unread: list[_TrackedDelivery] = []  # the returned ones among them whose records were not read yet
+        # Those that have a record, by the `id` of their delivery. The source calls `record_settled` while there are
+        # any.
+        self.recorded: dict[int, _TrackedDelivery] = {}
+        # By `id`: delivered with a crash record, and running or about to.
+        self._in_flight: dict[int, _TrackedDelivery] = {}
+        self._waiting_lanes: set[Hashable] = set()  # lanes whose first message waits for a retry or a limit
+        self._survivor_count = 0  # messages with a crash record whose handlers have ended
+        self._last_take_at = 0.0  # by `time.monotonic`
+        self._has_seen_crash = False  # a record has named a suspect
+        # Counts changes of the queue by others, so that a method that has waited can detect them.
+        self._interrupt_count = 0
+        self._progress = Signal()  # wakes a waiting `take`
+        self._suspects: list[_TrackedDelivery] = []  # those of the latest isolation
         self._isolator = Isolator(subscription, self, log)
 
-    # -- arriving
+    # Arriving
 
     def add(self, deliveries: Iterable[RabbitDelivery], is_returned: Callable[[RabbitDelivery], bool]) -> None:
-        """Queue deliveries. Call `read` while there are `unread` ones, and `take` while there is a `queue`."""
-        if not self.queue and time.monotonic() > self._last_step + 1.0:
-            self._survived = 0
-            self._crashes_seen = False
-        cases = [_Case(delivery, is_returned(delivery)) for delivery in deliveries]
-        self.queue += cases
-        self.unread += [case for case in cases if case.returned]
+        """Queue deliveries. Call `read_records` while there are `unread` ones, and `take` while there is a `queue`."""
+        if not self.queue and time.monotonic() > self._last_take_at + 1.0:
+            self._survivor_count = 0
+            self._has_seen_crash = False
+        entries = [_TrackedDelivery(delivery, is_returned(delivery)) for delivery in deliveries]
+        self.queue += entries
+        self.unread += [entry for entry in entries if entry.was_returned]
 
-    async def read(self) -> dict[str, Note]:
-        """Apply the notes of the unread deliveries, and return the other notes."""
-        changes = self._changes
-        notes = await self.notebook.read()
-        if changes != self._changes:
-            return notes
-        cases = self.unread
+    async def read_records(self) -> dict[str, AttemptRecord]:
+        """Apply the stored records to the `unread` deliveries, and return the other records by name."""
+        interrupts = self._interrupt_count
+        records = await self.attempt_log.read()
+        if interrupts != self._interrupt_count:
+            return records
+        entries = self.unread
         self.unread = []
-        for case in self.noted.values():  # of two equal messages, the first has the note
-            notes.pop(case.name, None)
-        for case in cases:
-            delivery = case.delivery
-            note = notes.pop(case.name, None)
-            # Without an id, the note may be that of an equal message which runs in another process.
-            if note is not None and (
-                delivery.message_id or self._exclusive or returns_of(delivery.raw) > note.returned
+        for entry in self.recorded.values():  # of two equal messages, the first has the record
+            records.pop(entry.name, None)
+        for entry in entries:
+            delivery = entry.delivery
+            record = records.pop(entry.name, None)
+            # Without an id, the record may be that of an equal message which runs in another process.
+            if record is not None and (
+                delivery.message_id or self._is_exclusive or return_count(delivery.raw) > record.returned
             ):
-                case.note = note
-                self.noted[id(delivery)] = case
-                delivery.attempt = max(delivery.attempt, note.count)
-                delivery.last_error = note.error
-                self._crashes_seen |= is_suspect(note.recovered)
-        return notes
+                entry.record = record
+                self.recorded[id(delivery)] = entry
+                delivery.attempt = max(delivery.attempt, record.count)
+                delivery.last_error = record.error
+                self._has_seen_crash |= is_suspect(record.recovered)
+        return records
 
-    # -- delivering
+    # Delivering
 
     async def take(self, limit: int) -> list[RabbitDelivery]:
         """Return the next deliveries, or none after a short wait."""
         pump = self._subscription.pump
-        self._last_step = time.monotonic()
+        self._last_take_at = time.monotonic()
         if self._isolator.active or pump.solo.holds(pump):
-            await self._progress.wait_for(_LOOK)
+            await self._progress.wait_for(_STALL_SECONDS)
             return []
-        if await self._renew_worn():
+        if await self._republish_near_limit():
             return []
-        if passing := self._needing_no_note(limit):
-            return self._deliver(passing)
-        stride = max(1, self._survived // self._capacity)
-        chosen = self._choose(limit, stride)
+        if unrecorded := self._deliverable_without_record(limit):
+            return self._deliver(unrecorded)
+        stride = max(1, self._survivor_count // self._capacity)
+        chosen = self._choose_next(limit, stride)
         if not chosen:
-            await self._progress.wait_for(_LOOK)
-            if time.monotonic() >= self._last_step + _LOOK * 0.9:  # timers may be a little early
+            await self._progress.wait_for(_STALL_SECONDS)
+            if time.monotonic() >= self._last_take_at + _STALL_SECONDS * 0.9:  # timers may be a little early
                 self._forget_stalled()
         elif self._is_condemned(chosen[0]):
-            await self._bury(chosen[0])
+            await self._dead_letter(chosen[0])
         elif self._is_suspect(chosen[0]):
-            changes = self._changes
-            recovered = max(case.recovered for case in chosen)
+            interrupts = self._interrupt_count
+            recovered = max(entry.recovered for entry in chosen)
             self._suspects = chosen
-            if await self._isolator.begin(_deliveries(chosen), recovered, lambda: changes != self._changes):
+            if await self._isolator.begin(_deliveries(chosen), recovered, lambda: interrupts != self._interrupt_count):
                 return self._deliver(chosen)
-        elif all(case.ahead for case in chosen):
+        elif all(entry.has_crash_record for entry in chosen):
             return self._deliver(chosen)
-        elif workers := pump.reserve_workers(self._progress.set):
-            del chosen[workers * self._size * stride :]
-            if await self._announce(chosen, stride):
+        elif free_workers := pump.reserve_workers(self._progress.set):
+            del chosen[free_workers * self._batch_size * stride :]
+            if await self._store_crash_records(chosen, stride):
                 return self._deliver(chosen)
         else:
-            await self._progress.wait_for(_LOOK)
+            await self._progress.wait_for(_STALL_SECONDS)
         return []
 
-    async def _announce(self, chosen: list[_Case], stride: int) -> bool:
-        """Store the notes of these cases, and of the rest of their stride. Return False if the queue has changed.
+    async def _store_crash_records(self, chosen: list[_TrackedDelivery], stride: int) -> bool:
+        """Store the crash records of `chosen`, and of the remainder of their stride. Return False if the queue has
+        changed.
 
         A fetch may ask for one message only, because the pump's prefetch shrinks when writes are slow.
         """
-        changes = self._changes
-        rest = self._choose(len(self.queue), stride) if stride > 1 else []
-        for case in [*chosen, *(case for case in rest if case.note is None)]:
-            if not case.ahead:
-                self._note_ahead(case, case.recovered + 1, counted=stride == 1 or case.recovered > 0)
-        await self.notebook.store()
-        return changes == self._changes
+        interrupts = self._interrupt_count
+        remainder = self._choose_next(len(self.queue), stride) if stride > 1 else []
+        for entry in [*chosen, *(entry for entry in remainder if entry.record is None)]:
+            if not entry.has_crash_record:
+                self._put_crash_record(entry, entry.recovered + 1, counted=stride == 1 or entry.recovered > 0)
+        await self.attempt_log.flush()
+        return interrupts == self._interrupt_count
 
-    def _deliver(self, cases: list[_Case]) -> list[RabbitDelivery]:
-        self._remove(cases)
-        for case in cases:
-            if case.ahead:
-                self._out[id(case.delivery)] = case
-            elif case.note is not None:
-                self._subscription.pump.postpone(case.delivery, case.note.pause_left())
-        return _deliveries(cases)
+    def _deliver(self, entries: list[_TrackedDelivery]) -> list[RabbitDelivery]:
+        """Take entries out of the queue, and return their deliveries. The pump postpones those whose delay lasts."""
+        self._remove(entries)
+        for entry in entries:
+            if entry.has_crash_record:
+                self._in_flight[id(entry.delivery)] = entry
+            elif entry.record is not None:
+                self._subscription.pump.postpone(entry.delivery, entry.record.remaining_delay())
+        return _deliveries(entries)
 
-    def _remove(self, cases: list[_Case]) -> None:
-        gone = set(cases)
-        self.queue = deque(case for case in self.queue if case not in gone)
+    def _remove(self, entries: list[_TrackedDelivery]) -> None:
+        removed = set(entries)
+        self.queue = deque(entry for entry in self.queue if entry not in removed)
 
-    def _needing_no_note(self, limit: int) -> list[_Case]:
-        """Return the first cases that cannot begin now, or any if no returned ones are left."""
-        if not any(case.returned for case in self.queue):
+    def _deliverable_without_record(self, limit: int) -> list[_TrackedDelivery]:
+        """Return the first entries that need no crash record: those that cannot start now, or any if none is a returned
+        one.
+        """
+        if not any(entry.was_returned for entry in self.queue):
             return list(self.queue)[:limit]
-        found: list[_Case] = []
-        skipped: set[Hashable] = set()
-        for case in self.queue:
-            lane = case.delivery.lane
-            if lane is not None and lane in skipped:
+        entries: list[_TrackedDelivery] = []
+        blocked_lanes: set[Hashable] = set()
+        for entry in self.queue:
+            lane = entry.delivery.lane
+            if lane is not None and lane in blocked_lanes:
                 continue
-            if case.note is not None and case.note.pause_left():
-                self._hold_lane(lane)
+            if entry.record is not None and entry.record.remaining_delay():
+                self._mark_lane_waiting(lane)
             elif lane not in self._waiting_lanes:
-                skipped.add(lane)
+                blocked_lanes.add(lane)
                 continue
-            found.append(case)
-            if len(found) == limit:
+            entries.append(entry)
+            if len(entries) == limit:
                 break
-        return found
+        return entries
 
-    def _hold_lane(self, lane: Hashable | None) -> None:
+    def _mark_lane_waiting(self, lane: Hashable | None) -> None:
         if lane is not None and self._subscription.retries_hold_key:
             self._waiting_lanes.add(lane)
 
-    def _choose(self, limit: int, stride: int) -> list[_Case]:
-        """Return the first cases that may begin together: of free lanes, and all or none of them suspects."""
-        busy = max(len(self._out), len(self._subscription.pump.at_work()))
-        lanes = Counter(case.delivery.lane for case in self._out.values())
-        in_work = set(lanes)
-        skipped: set[Hashable] = set()
-        chosen: list[_Case] = []
-        for case in self.queue:
-            lane = case.delivery.lane
-            suspect = self._is_suspect(case)
-            share = self._size * (1 if case.recovered or suspect else stride)
-            if lane is not None and (lane in skipped or lanes[lane] >= share or (suspect and lane in in_work)):
-                skipped.add(lane)
+    def _choose_next(self, limit: int, stride: int) -> list[_TrackedDelivery]:
+        """Return the first entries that may start together: of free lanes, and all or none of them suspects."""
+        busy_count = max(len(self._in_flight), len(self._subscription.pump.at_work()))
+        count_by_lane = Counter(entry.delivery.lane for entry in self._in_flight.values())
+        running_lanes = set(count_by_lane)
+        blocked_lanes: set[Hashable] = set()
+        chosen: list[_TrackedDelivery] = []
+        for entry in self.queue:
+            lane = entry.delivery.lane
+            is_a_suspect = self._is_suspect(entry)
+            per_worker = self._batch_size * (1 if entry.recovered or is_a_suspect else stride)
+            if lane is not None and (
+                lane in blocked_lanes or count_by_lane[lane] >= per_worker or (is_a_suspect and lane in running_lanes)
+            ):
+                blocked_lanes.add(lane)
                 continue
-            if chosen and suspect != self._is_suspect(chosen[0]):
+            if chosen and is_a_suspect != self._is_suspect(chosen[0]):
                 break
-            limit = min(limit, self._subscription.workers * share - busy)
-            if suspect:
-                limit = min(limit, self._together(case))
+            limit = min(limit, self._subscription.workers * per_worker - busy_count)
+            if is_a_suspect:
+                limit = min(limit, self._max_group_size(entry))
             if len(chosen) >= limit:
                 break
-            lanes[lane] += 1
-            chosen.append(case)
+            count_by_lane[lane] += 1
+            chosen.append(entry)
         return chosen
 
     def _forget_stalled(self) -> None:
-        """Stop counting delivered messages that do not begin although a worker is free. They wait for a limit."""
+        """Stop counting delivered messages that do not start although a worker is free. They wait for a limit."""
         running = self._subscription.pump.at_work()
         if len(running) < self._subscription.workers and not self._subscription.pump.template_is_occupied:
-            active = {id(one) if one.lane is None else one.lane for one in running}
-            for key, case in list(self._out.items()):
-                lane = case.delivery.lane
-                if (key if lane is None else lane) not in active:
-                    del self._out[key]
+            active = {id(delivery) if delivery.lane is None else delivery.lane for delivery in running}
+            for delivery_id, entry in list(self._in_flight.items()):
+                lane = entry.delivery.lane
+                if (delivery_id if lane is None else lane) not in active:
+                    del self._in_flight[delivery_id]
                     if lane is not None:
                         self._waiting_lanes.add(lane)
 
-    def _note_ahead(self, case: _Case, recovered: int, counted: bool = True) -> None:
-        """Put the note that is true if the process dies. `counted`: the crash uses an attempt."""
-        delivery = case.delivery
-        case.ahead = True
-        self.noted[id(delivery)] = case
-        self.notebook.put(case.name, Note(delivery.attempt + counted, recovered, returned=returns_of(delivery.raw)))
+    def _put_crash_record(self, entry: _TrackedDelivery, recovered: int, counted: bool = True) -> None:
+        """Put the record that is true if the process dies. `counted`: the crash uses an attempt."""
+        delivery = entry.delivery
+        entry.has_crash_record = True
+        self.recorded[id(delivery)] = entry
+        self.attempt_log.put(
+            entry.name, AttemptRecord(delivery.attempt + counted, recovered, returned=return_count(delivery.raw))
+        )
 
-    def _take_note_back(self, case: _Case) -> None:
-        if case.ahead:
-            case.ahead = False
-            self.notebook.put(case.name, Note(0) if case.note is None else Note(case.note.count, case.recovered))
+    def _undo_crash_record(self, entry: _TrackedDelivery) -> None:
+        if entry.has_crash_record:
+            entry.has_crash_record = False
+            self.attempt_log.put(
+                entry.name,
+                AttemptRecord(0) if entry.record is None else AttemptRecord(entry.record.count, entry.recovered),
+            )
 
-    # -- suspects
+    # Suspects
 
-    def _is_worn(self, case: _Case) -> bool:
-        if self._worn is None:
+    def _is_near_limit(self, entry: _TrackedDelivery) -> bool:
+        """Return whether the message is near its queue's delivery limit."""
+        if self._near_limit_count is None:
             return False
-        returns = returns_of(case.delivery.raw)
+        returns = return_count(entry.delivery.raw)
         # Returns that a message has not caused itself may be those of other killers, and more of them may follow.
-        foreign = returns - case.recovered % ALONE
-        return returns >= self._worn or (self._renew is None and foreign >= self._worn // 2)
+        foreign_returns = returns - entry.recovered % ALONE
+        return returns >= self._near_limit_count or (
+            self._republish is None and foreign_returns >= self._near_limit_count // 2
+        )
 
-    async def _renew_worn(self) -> bool:
-        """Publish worn messages again before the next crash, unless they have run alone. Return whether any were."""
-        if self._renew is None or not self._crashes_seen:
+    async def _republish_near_limit(self) -> bool:
+        """Republish messages near the delivery limit before the next crash, unless they have run alone.
+
+        Returns whether there were any.
+        """
+        if self._republish is None or not self._has_seen_crash:
             return False
-        worn = [case for case in self.queue if case.recovered < ALONE and self._is_worn(case)]
-        if not worn:
+        near_limit = [entry for entry in self.queue if entry.recovered < ALONE and self._is_near_limit(entry)]
+        if not near_limit:
             return False
-        self._remove(worn)
-        for case in worn:
-            self._renew(case.delivery)
-        self.settled(_deliveries(worn))
+        self._remove(near_limit)
+        for entry in near_limit:
+            self._republish(entry.delivery)
+        self.record_settled(_deliveries(near_limit))
         await self._commit()
         return True
 
-    def _is_suspect(self, case: _Case) -> bool:
-        return is_suspect(case.recovered) or (self._crashes_seen and self._survived < _WARY and self._is_worn(case))
+    def _is_suspect(self, entry: _TrackedDelivery) -> bool:
+        return is_suspect(entry.recovered) or (
+            self._has_seen_crash and self._survivor_count < _MAX_SOLO_AFTER_SUSPECT and self._is_near_limit(entry)
+        )
 
-    def _together(self, case: _Case) -> int:
-        return 1 if self._is_worn(case) else together(case.recovered, self._capacity)
+    def _max_group_size(self, entry: _TrackedDelivery) -> int:
+        """Return how many suspects may run together with this one, itself included."""
+        return 1 if self._is_near_limit(entry) else together(entry.recovered, self._capacity)
 
-    def _is_condemned(self, case: _Case) -> bool:
-        attempts = 0 if self._is_worn(case) else self._subscription.attempts
-        return is_condemned(case.recovered, case.delivery.attempt, attempts)
+    def _is_condemned(self, entry: _TrackedDelivery) -> bool:
+        """Return whether a killer becomes a dead letter now. Near the delivery limit it gets no further attempts."""
+        attempts = 0 if self._is_near_limit(entry) else self._subscription.attempts
+        return is_condemned(entry.recovered, entry.delivery.attempt, attempts)
 
-    async def _bury(self, case: _Case) -> None:
+    async def _dead_letter(self, entry: _TrackedDelivery) -> None:
         """Make the dead letter, and acknowledge its original before another crash could repeat it."""
-        delivery = case.delivery
+        delivery = entry.delivery
         attempts = self._subscription.attempts
-        changes = self._changes
-        why = ""
+        interrupts = self._interrupt_count
+        reason = ""
         if attempts is None or delivery.attempt <= attempts:
-            why = "its queue's delivery limit is near, which would end other messages too"
-        self._remove([case])
+            reason = "its queue's delivery limit is near, which would end other messages too"
+        self._remove([entry])
 
         def is_open() -> bool:
-            return id(delivery) in self.noted and changes == self._changes
+            return id(delivery) in self.recorded and interrupts == self._interrupt_count
 
-        await bury(self._subscription, delivery, is_open, lambda: self._progress.wait_for(_LOOK), why)
+        await bury(self._subscription, delivery, is_open, lambda: self._progress.wait_for(_STALL_SECONDS), reason)
         await self._commit()
 
     async def rests(self, seconds: float, but: Sequence[RabbitDelivery] = ()) -> bool:
@@ -344,91 +375,92 @@ class Recovery:
 
     async def note_begin(self, suspects: Sequence[RabbitDelivery], alone: bool) -> bool:
         """See `Evidence.note_begin`."""
-        changes = self._changes
-        for case in self._suspects:
-            self._note_ahead(case, (mark(case.recovered, ALONE) if alone else case.recovered) + 1)
-        await self.notebook.store()
-        if changes == self._changes:
+        interrupts = self._interrupt_count
+        for entry in self._suspects:
+            self._put_crash_record(entry, (mark(entry.recovered, ALONE) if alone else entry.recovered) + 1)
+        await self.attempt_log.flush()
+        if interrupts == self._interrupt_count:
             return True
-        for case in self._suspects:
-            self._take_note_back(case)
+        for entry in self._suspects:
+            self._undo_crash_record(entry)
         return False
 
     async def note_end(self, suspects: Sequence[RabbitDelivery], survived: bool) -> None:
         """See `Evidence.note_end`."""
         first = self._suspects[0]
-        if survived and first.ahead:
-            self._note_ahead(first, mark(first.recovered, SURVIVED) + 1)
-        await self.notebook.store()  # the next crash is not theirs
+        if survived and first.has_crash_record:
+            self._put_crash_record(first, mark(first.recovered, SURVIVED) + 1)
+        await self.attempt_log.flush()  # the next crash is not theirs
         self._progress.set()
 
-    # -- leaving
+    # Leaving
 
-    def retried(self, delivery: RabbitDelivery) -> None:
-        """Store the attempt and the pause of a delivery that waits in the process. It has survived its handler."""
-        case = self.noted.get(id(delivery)) or _Case(delivery, False)
-        self._leave(case)
-        self._hold_lane(delivery.lane)
-        pause = self._subscription.pump.pause_left(delivery)
-        case.note = Note(
+    def record_retry(self, delivery: RabbitDelivery) -> None:
+        """Store the attempt and the delay of a delivery that waits in the process. It has survived its handler."""
+        entry = self.recorded.get(id(delivery)) or _TrackedDelivery(delivery, False)
+        self._mark_survived(entry)
+        self._mark_lane_waiting(delivery.lane)
+        delay = self._subscription.pump.pause_left(delivery)
+        entry.record = AttemptRecord(
             delivery.attempt,
-            pause=pause,
-            returned=returns_of(delivery.raw),
-            error=_storable(delivery.last_error, 400),
-            message_id=_storable(delivery.message_id, 255),
-            key=None if delivery.key is None else _storable(delivery.key, 100),
+            pause=delay,
+            returned=return_count(delivery.raw),
+            error=_truncate(delivery.last_error, 400),
+            message_id=_truncate(delivery.message_id, 255),
+            key=None if delivery.key is None else _truncate(delivery.key, 100),
         )
-        self.noted[id(delivery)] = case
-        self.notebook.put(case.name, case.note)
+        self.recorded[id(delivery)] = entry
+        self.attempt_log.put(entry.name, entry.record)
 
-    def settled(self, deliveries: Iterable[Delivery]) -> None:
-        """Remove the notes of settled deliveries."""
+    def record_settled(self, deliveries: Iterable[Delivery]) -> None:
+        """Remove the records of settled deliveries."""
         for delivery in deliveries:
-            if (case := self.noted.pop(id(delivery), None)) is not None:
-                self._leave(case)
-                self.notebook.remove(case.name)
+            if (entry := self.recorded.pop(id(delivery), None)) is not None:
+                self._mark_survived(entry)
+                self.attempt_log.remove(entry.name)
                 self._waiting_lanes.discard(delivery.lane)
 
-    def _leave(self, case: _Case) -> None:
-        self._survived += case.ahead
-        case.ahead = False
-        self._out.pop(id(case.delivery), None)
+    def _mark_survived(self, entry: _TrackedDelivery) -> None:
+        """Record that a delivery is no longer in flight, and has not crashed the process."""
+        self._survivor_count += entry.has_crash_record
+        entry.has_crash_record = False
+        self._in_flight.pop(id(entry.delivery), None)
         self._progress.set()
 
-    def given_back(self, deliveries: Iterable[Delivery]) -> None:
-        """Forget deliveries that return to the server although this process lives. Their former notes count again."""
+    def record_released(self, deliveries: Iterable[Delivery]) -> None:
+        """Forget deliveries that return to the server although this process lives. Their former records count again."""
         for delivery in deliveries:
-            self._out.pop(id(delivery), None)
-            if (case := self.noted.pop(id(delivery), None)) is not None:
-                self._take_note_back(case)
+            self._in_flight.pop(id(delivery), None)
+            if (entry := self.recorded.pop(id(delivery), None)) is not None:
+                self._undo_crash_record(entry)
 
-    def take_out(self, wanted: Callable[[RabbitDelivery], bool]) -> Sequence[RabbitDelivery]:
+    def remove_queued(self, matches: Callable[[RabbitDelivery], bool]) -> Sequence[RabbitDelivery]:
         """Remove and return the queued deliveries that match."""
-        cases = [case for case in self.queue if wanted(case.delivery)]
-        if cases:
+        entries = [entry for entry in self.queue if matches(entry.delivery)]
+        if entries:
             self.interrupt()
-            self._remove(cases)
-            self.unread = [case for case in self.unread if not wanted(case.delivery)]
-        taken = [case.delivery for case in cases]
-        self.given_back(taken)
-        return taken
+            self._remove(entries)
+            self.unread = [entry for entry in self.unread if not matches(entry.delivery)]
+        removed = [entry.delivery for entry in entries]
+        self.record_released(removed)
+        return removed
 
     def interrupt(self) -> None:
         """Let a waiting `take` return nothing. Suspects that were delivered stay alone."""
-        self._changes += 1
+        self._interrupt_count += 1
         self._progress.set()
 
-    def drop(self) -> None:
+    def forget_all(self) -> None:
         """Forget all deliveries, because their channel or position is gone."""
         self._isolator.end()
         self.interrupt()
         self.queue.clear()
         self.unread.clear()
         self._waiting_lanes.clear()
-        self.given_back([case.delivery for case in self.noted.values()])
+        self.record_released([entry.delivery for entry in self.recorded.values()])
 
     async def close(self) -> None:
-        """Forget all deliveries, and store their notes for the next process."""
+        """Forget all deliveries, and store their records for the next process."""
         await self._isolator.close()
-        self.drop()
-        await self.notebook.close()
+        self.forget_all()
+        await self.attempt_log.close()

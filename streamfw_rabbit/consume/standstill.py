@@ -1,9 +1,9 @@
-"""Begins no handler after the process stood still for so long that the server may have ended its connection.
+"""Starts no handler after the process has stalled for so long that the server may have ended its connection.
 
-The server ends a connection that is silent for two heartbeat intervals, and gives its messages to other processes. A
-process that was suspended, or whose event loop was blocked, reads of that only some turns of the loop later. So the
-pump is held until the server has answered a request. If the connection has ended, the source has dropped its
-deliveries by then.
+A process stalls if it is suspended, or if its event loop is blocked. The server ends a connection that is unresponsive
+for two heartbeat intervals, and gives its messages to other processes. The stalled process learns of that only some
+iterations of the event loop later. So the pump is paused until the server has replied to a request. If the connection
+has ended, the source has dropped its deliveries by then.
 """
 
 from __future__ import annotations
@@ -15,17 +15,18 @@ from collections.abc import Callable
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.settings import Settings
 
-# In heartbeat intervals. The server waits for two, and our last heartbeat may be half an interval old.
-_SURE: Final = 1.25
-_TICK: Final = 0.25
-_PAUSE: Final = 0.1  # seconds between two requests
+# How long the connection is certainly alive, in heartbeat intervals. The server waits for two, and our last heartbeat
+# may be half an interval old.
+_VALID_FOR_HEARTBEATS: Final = 1.25
+_RENEW_EVERY_HEARTBEATS: Final = 0.25  # how often that time is extended, in heartbeat intervals
+_RETRY_SECONDS: Final = 0.1  # between two requests
 
 
-class Standstill:
+class StallGuard:
     """Watches the clock for one source, from `start` to `close`. `resume` continues the pump, if the source may."""
 
     def __init__(
@@ -40,51 +41,55 @@ class Standstill:
         self._settings = settings
         self._consuming = consuming
         self._resume = resume
-        self._sure_until = math.inf
+        self._valid_until = math.inf  # by `time.monotonic`; a later time means that the process has stalled
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()
 
     def start(self) -> None:
-        """Begin to watch. Without heartbeats, the server ends no silent connection."""
+        """Start watching. Without heartbeats, the server ends no unresponsive connection, so nothing is done."""
         if self._settings.heartbeat:
-            self._vouch()
+            self._extend_validity()
 
     async def close(self) -> None:
         """Stop watching."""
-        self._sure_until = math.inf
+        self._valid_until = math.inf
         if self._timer is not None:
             self._timer.cancel()
         await self._tasks.close()
 
-    def _vouch(self) -> None:
+    def _extend_validity(self) -> None:
+        """Let the pump start handlers for a further period, because the event loop is evidently running."""
         heartbeat = self._settings.heartbeat
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(_TICK * heartbeat, self._tick)
-        self._sure_until = time.monotonic() + _SURE * heartbeat
-        self._subscription.pump.claims_valid_for(_SURE * heartbeat, self._check)
+        self._timer = asyncio.get_running_loop().call_later(_RENEW_EVERY_HEARTBEATS * heartbeat, self._tick)
+        self._valid_until = time.monotonic() + _VALID_FOR_HEARTBEATS * heartbeat
+        self._subscription.pump.claims_valid_for(_VALID_FOR_HEARTBEATS * heartbeat, self._pause_if_stalled)
 
     def _tick(self) -> None:
-        if time.monotonic() < self._sure_until:
-            self._vouch()
+        if time.monotonic() < self._valid_until:
+            self._extend_validity()
         else:
-            self._check()
+            self._pause_if_stalled()
 
-    def _check(self) -> None:
-        if time.monotonic() < self._sure_until:
+    def _pause_if_stalled(self) -> None:
+        if time.monotonic() < self._valid_until:
             return
         self._subscription.pump.hold()
-        self._tasks.repeat("asking after a standstill", self._ask, retry=_PAUSE)
+        self._tasks.repeat("asking after a standstill", self._probe_server, retry=_RETRY_SECONDS)
 
-    async def _ask(self) -> Pause:
-        """Open a channel, which needs no rights. The process may stand still again before it reads the answer."""
+    async def _probe_server(self) -> StepResult:
+        """Make a round trip, and resume the pump. Opening a channel serves for that, because it needs no rights.
+
+        The process may stall again before it reads the reply. Then this returns None, and is repeated.
+        """
         timeout = self._settings.connect_timeout
         connection = await self._consuming.connected(timeout)
         channel = await connection.channel(timeout=timeout)
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         await channel.close()
-        if time.monotonic() - asked_at > _SURE * self._settings.heartbeat:
+        if time.monotonic() - requested_at > _VALID_FOR_HEARTBEATS * self._settings.heartbeat:
             return None
-        self._vouch()
+        self._extend_validity()
         self._resume()
         return DONE

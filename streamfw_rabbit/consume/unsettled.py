@@ -1,6 +1,8 @@
-"""The unsettled deliveries of one channel. They are lost when the channel ends.
+"""The unsettled deliveries of one channel of a `RabbitSource`. They are lost when the channel ends.
 
-The `acknowledgements` module computes which acknowledgements to send.
+The `acknowledgements` module computes which acknowledgements to send. A *gap* is an unsettled tag that delays the
+acknowledgement of later ones. A delivery is *late* if the server's ``consumer_timeout`` is near for it. A consumer that
+cannot requeue late deliveries *parks* them; see `Parking`.
 """
 
 from __future__ import annotations
@@ -14,67 +16,64 @@ from typing import Final, cast
 from streamfw.broker import Delivery, Subscription
 from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
-from streamfw_rabbit.topology.declarations import Plan
+from streamfw_rabbit.topology.declarations import TopologyPlan
 
 from .acknowledgements import DeliveryTags
-from .consumer import Consumer, Window
-from .consumer_timeout import ConsumerTimeout
+from .consumer import Consumer, PrefetchWindow
+from .consumer_timeout import DeliveryAges
 from .delivery import RabbitDelivery
 from .parking import Parking, can_park
 from .recovery import Recovery
 
 log = logging.getLogger("streamfw.rabbit")
 
-_GAP: Final = 0.05  # seconds that a gap may hold back acknowledgements
-_ANSWER: Final = 2.0  # seconds for the server to answer
+_MAX_GAP_SECONDS: Final = 0.05  # how long a gap may delay acknowledgements
+_REPLY_TIMEOUT_SECONDS: Final = 2.0  # for the server's reply when the consumer is displaced
 
 
 class UnsettledDeliveries:
-    """The deliveries of a channel's consumer.
+    """The deliveries of a channel's consumer, from their arrival until they are acknowledged or requeued.
 
     - `timeout`: seconds after which the server takes back unsettled messages.
-    - `go_on`: called when the consumer allows acknowledgements again.
+    - `on_acks_allowed`: called when the consumer allows acknowledgements again.
     - `recovery`: has the deliveries that were taken from here and not fetched yet.
     - `lifts_timeout`: the consumer asks the queue never to take its messages back.
-    - `kept`: how many of the `settled` ones the server does not hear of, so that they return with the channel.
-    - `most_returns`: the highest ``x-delivery-count`` so far.
-    - `settled`: number of settled deliveries. `told_at`: time of the last acknowledgement (loop time).
     """
 
     __slots__ = (
-        "_ended",
+        "_ages",
         "_gap_timer",
+        "_has_ended",
         "_inbox",
-        "_last",
-        "_overdue",
+        "_last_taken_tag",
+        "_may_park",
         "_parking",
-        "_parks",
         "_recovery",
         "_rejected",
         "_subscription",
-        "_taken_back",
+        "_tags_to_requeue",
         "_timeout",
         "_where",
         "_window",
         "channel",
         "channel_id",
         "consumer",
-        "kept",
-        "most_returns",
-        "settled",
+        "last_ack_at",
+        "max_return_count",
+        "settled_count",
         "tags",
-        "told_at",
+        "withheld_count",
     )  # fmt: skip
 
     def __init__(
         self,
         channel: Channel,
         server_version: tuple[int, ...],
-        plan: Plan,
-        window: Window,
+        plan: TopologyPlan,
+        window: PrefetchWindow,
         subscription: Subscription,
         timeout: float,
-        go_on: Callable[[], None],
+        on_acks_allowed: Callable[[], None],
         recovery: Recovery | None,
         *,
         lifts_timeout: bool,
@@ -87,69 +86,73 @@ class UnsettledDeliveries:
             plan,
             window,
             server_version,
-            last=self.last_tag,
-            untold=self.tags.untold,
-            go_on=go_on,
+            last_tag=self.last_tag,
+            count_unacked=self.tags.count_unacked,
+            on_acks_allowed=on_acks_allowed,
             lifts_timeout=lifts_timeout,
         )
-        self.settled = 0
-        self.kept = 0
-        self.most_returns = 0
-        self.told_at = float("-inf")
+        self.settled_count = 0  # deliveries that were settled or requeued
+        # Settled deliveries whose outcome is not sent to the server, so that they return with the channel.
+        self.withheld_count = 0
+        self.max_return_count = 0  # the highest ``x-delivery-count`` so far
+        self.last_ack_at = float("-inf")  # loop time
         self._window = window
         self._subscription = subscription
         self._where = plan.where
         self._timeout = timeout
-        self._parks = not window.changes and can_park(server_version)
-        self._parking: Parking | None = None
-        self._overdue = ConsumerTimeout(
-            plan.where, timeout, stays=self._parks or lifts_timeout, ordered=subscription.ordered_by is not None
+        self._may_park = not window.can_replace_consumer and can_park(server_version)
+        self._parking: Parking | None = None  # set from the first late delivery on
+        self._ages = DeliveryAges(
+            plan.where,
+            timeout,
+            is_exempt=self._may_park or lifts_timeout,
+            is_ordered=subscription.ordered_by is not None,
         )
-        self._ended = False
-        self._taken_back: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
+        self._has_ended = False  # the channel is gone
+        self._tags_to_requeue: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
         self._rejected: set[int] = set()  # tags whose rejection is not sent yet
         self._recovery = recovery
-        self._inbox: list[RawDelivery] = []
-        self._last = 0  # the last tag taken from the channel
-        self._gap_timer: asyncio.TimerHandle | None = None
+        self._inbox: list[RawDelivery] = []  # taken from the channel, and not fetched yet
+        self._last_taken_tag = 0  # the last tag taken from the channel
+        self._gap_timer: asyncio.TimerHandle | None = None  # runs while there is a gap
 
-    def end(self) -> None:
-        """Note that the channel has ended."""
-        self._ended = True
+    def mark_ended(self) -> None:
+        """Drop the inbox and stop all timers and commits, because the channel has ended."""
+        self._has_ended = True
         self._inbox.clear()
         if self._parking is not None:
-            self._parking.end()
+            self._parking.stop()
         if self._gap_timer is not None:
             self._gap_timer.cancel()
             self._gap_timer = None
 
-    # -- messages that were not fetched
+    # Messages that were not fetched
 
     @property
-    def waiting(self) -> int:
+    def unfetched_count(self) -> int:
         """The number of messages that were not fetched."""
         return len(self._inbox) + len(self.channel.inbox)
 
     @property
-    def open(self) -> int:
+    def open_count(self) -> int:
         """The number of unsettled deliveries."""
-        return self.last_tag() - self.settled + self.kept
+        return self.last_tag() - self.settled_count + self.withheld_count
 
     def last_tag(self) -> int:
         """Return the tag of the last delivery that has arrived."""
         inbox = self.channel.inbox
-        return inbox[-1].tag if inbox else self._last
+        return inbox[-1].tag if inbox else self._last_taken_tag
 
-    def take(self, limit: int, max_bytes: int, resize: bool) -> list[RawDelivery]:
+    def take(self, limit: int, max_bytes: int, may_resize: bool) -> list[RawDelivery]:
         """Return at most `limit` messages with at most `max_bytes` in total, but at least one if there is one.
-        `resize`: the prefetch may be changed now."""
+        `may_resize`: the prefetch may be changed now."""
         if not self._inbox:
             self._inbox = self.channel.take()
             if self._inbox:
-                self._last = self._inbox[-1].tag
-                self._window.saw(len(self._inbox[-1].body))
-            if resize:
-                self.consumer.look(not self._inbox, self.settled)
+                self._last_taken_tag = self._inbox[-1].tag
+                self._window.record_body_size(len(self._inbox[-1].body))
+            if may_resize:
+                self.consumer.adjust_prefetch(not self._inbox, self.settled_count)
         inbox = self._inbox
         count = 0
         for raw in inbox:
@@ -161,148 +164,166 @@ class UnsettledDeliveries:
         del inbox[:count]
         return taken
 
-    def take_out(self, wanted: Callable[[RawDelivery], bool]) -> list[RawDelivery]:
-        """Remove and return the waiting messages that match `wanted`. They stay unsettled."""
-        self._last = self.last_tag()
-        waiting = [*self._inbox, *self.channel.take()]
-        found = [raw for raw in waiting if wanted(raw)]
-        self._inbox = [raw for raw in waiting if not wanted(raw)] if found else waiting
-        return found
+    def take_unfetched(self, matches: Callable[[RawDelivery], bool]) -> list[RawDelivery]:
+        """Remove and return the matching messages that were not fetched. They stay unsettled."""
+        self._last_taken_tag = self.last_tag()
+        unfetched = [*self._inbox, *self.channel.take()]
+        matching = [raw for raw in unfetched if matches(raw)]
+        self._inbox = [raw for raw in unfetched if not matches(raw)] if matching else unfetched
+        return matching
 
-    def take_unbegun(self, wanted: Callable[[RabbitDelivery], bool]) -> list[RabbitDelivery]:
-        """Remove and return matching deliveries that were taken, and that no handler has begun. They stay unsettled."""
+    def take_unstarted(self, is_wanted: Callable[[RabbitDelivery], bool]) -> list[RabbitDelivery]:
+        """Remove and return matching deliveries that were taken, and that no handler has started.
+
+        They stay unsettled.
+        """
 
         def matches(delivery: Delivery) -> bool:
             assert isinstance(delivery, RabbitDelivery)
-            return delivery.channel_id == self.channel_id and wanted(delivery)
+            return delivery.channel_id == self.channel_id and is_wanted(delivery)
 
         taken = cast("list[RabbitDelivery]", list(self._subscription.pump.take_back(matches)))
         if self._recovery is not None:
-            self._recovery.given_back(taken)
-            taken += self._recovery.take_out(matches)
+            self._recovery.record_released(taken)
+            taken += self._recovery.remove_queued(matches)
         return taken
 
-    # -- acknowledging
+    # Acknowledging
 
     def reject(self, tag: int) -> bool:
-        """Reject a delivery with the next `tell`. Return False if it was settled before."""
-        if tag in self._rejected or not self.tags.is_out(tag):
+        """Reject a delivery with the next `flush_acks`. Return False if it was settled before."""
+        if tag in self._rejected or not self.tags.is_unsettled(tag):
             return False
         self._rejected.add(tag)
         return True
 
-    def tell(self, step_over: bool = False) -> None:
+    def flush_acks(self, step_over: bool = False) -> None:
         """Send the acknowledgements that are possible now. `step_over`: include deliveries behind a gap."""
         consumer = self.consumer
         tags = self.tags
-        if consumer.holding:
+        if consumer.defers_acks:
             return
-        frames = tags.frames(step_over or bool(self._rejected))
+        acks = tags.take_acks(step_over or bool(self._rejected))
         rejected: Sequence[int] = ()
         if self._rejected:
-            rejected = tags.give_back(sorted(self._rejected), max(self._rejected))
+            rejected = tags.take_for_reject(sorted(self._rejected), max(self._rejected))
             self._rejected.clear()
-        if frames or rejected:
-            self.told_at = asyncio.get_running_loop().time()
+        if acks or rejected:
+            self.last_ack_at = asyncio.get_running_loop().time()
             if self._parking is not None:
-                self._parking.acknowledge(frames, rejected)
+                self._parking.acknowledge(acks, rejected)
             else:
-                for tag, multiple in frames:
+                for tag, multiple in acks:
                     self.channel.ack(tag, multiple)
                 for tag in rejected:
                     self.channel.reject(tag, requeue=False)
-            if consumer.paused:
-                consumer.occupied = False
+            if consumer.is_paused:
+                consumer.waits_for_worker = False
                 consumer.resume()
         if self._gap_timer is None and tags.gap is not None:
-            self._mind(tags.gap)
+            self._start_gap_timer(tags.gap)
 
-    async def tell_all(self) -> None:
+    async def flush_all_acks(self) -> None:
         """Send the acknowledgements of all settled deliveries."""
-        await self.consumer.rest()
-        self.tell(step_over=True)
+        await self.consumer.wait_for_change()
+        self.flush_acks(step_over=True)
         if self._parking is not None:
-            await self._parking.rest()
+            await self._parking.wait_for_commits()
 
-    def _mind(self, gap: int) -> None:
-        self._gap_timer = asyncio.get_running_loop().call_later(_GAP, self._step_over, gap)
+    def _start_gap_timer(self, gap: int) -> None:
+        self._gap_timer = asyncio.get_running_loop().call_later(_MAX_GAP_SECONDS, self._on_gap_timer, gap)
 
-    def _step_over(self, gap: int) -> None:
+    def _on_gap_timer(self, gap: int) -> None:
+        """Step over `gap` if it is still unsettled. A newer gap gets its own time."""
         self._gap_timer = None
-        still = self.tags.gap
-        if still == gap:
-            self.tell(step_over=True)
-        elif still is not None:
-            self._mind(still)
+        current_gap = self.tags.gap
+        if current_gap == gap:
+            self.flush_acks(step_over=True)
+        elif current_gap is not None:
+            self._start_gap_timer(current_gap)
 
-    # -- returning messages
+    # Requeueing messages
 
-    async def give_back(self, wanted: Callable[[RawDelivery], bool]) -> int:
-        """Return the matching messages that no handler has begun, once no more can come. Return their number."""
-        if self.consumer.holding or self._ended:
+    async def requeue_unstarted(self, matches: Callable[[RawDelivery], bool]) -> int:
+        """Requeue the matching messages that no handler has started, and return their number.
+
+        Call this only when no more deliveries can arrive.
+        """
+        if self.consumer.defers_acks or self._has_ended:
             return 0
-        self._taken_back += [one.tag for one in self.take_unbegun(lambda delivery: wanted(delivery.raw))]
-        self._taken_back += [raw.tag for raw in self.take_out(wanted)]
+        self._tags_to_requeue += [
+            unstarted.tag for unstarted in self.take_unstarted(lambda delivery: matches(delivery.raw))
+        ]
+        self._tags_to_requeue += [raw.tag for raw in self.take_unfetched(matches)]
         if self._recovery is not None:
-            await self._recovery.notebook.store()  # otherwise the next process would read of a crash
+            await self._recovery.attempt_log.flush()  # otherwise the next process would read of a crash
         if self._parking is not None:
             return 0  # they return with the channel
-        self.tell(step_over=True)
-        given = self.tags.give_back(sorted(self._taken_back), self._last)
-        self._taken_back.clear()
-        self.settled += len(given)
+        self.flush_acks(step_over=True)
+        requeued_tags = self.tags.take_for_reject(sorted(self._tags_to_requeue), self._last_taken_tag)
+        self._tags_to_requeue.clear()
+        self.settled_count += len(requeued_tags)
         # Not for retries, which have to count towards the delivery limit. From 4.3 on, this does not count.
-        for tag in given:
+        for tag in requeued_tags:
             self.channel.nack(tag, requeue=True)
-        return len(given)
+        return len(requeued_tags)
 
     async def step_down(self) -> None:
         """Return all messages before the channel closes, if the queue would otherwise keep a displaced consumer.
 
-        The server does not tell whether ours is displaced. If it is not, it would get these messages again, behind
-        those under way. So a second consumer displaces it first, gets them in order, and returns them with the channel.
+        The server does not report whether ours is displaced. If it is not, it would get these messages again, behind
+        those in transit. So a second consumer displaces it first, gets them in order, and returns them with the
+        channel.
         """
-        if not self.open or not self.consumer.may_stay_behind:
+        if not self.open_count or not self.consumer.may_outlive_channel:
             return
         with suppress(BrokerError, TimeoutError):  # the messages still return with the channel
-            async with asyncio.timeout(_ANSWER):
+            async with asyncio.timeout(_REPLY_TIMEOUT_SECONDS):
                 await self.consumer.displace()
             last = self.last_tag()
-            for tag in self.tags.give_back(range(self.tags.oldest(), last + 1), last):
+            for tag in self.tags.take_for_reject(range(self.tags.oldest_unsettled(), last + 1), last):
                 self.channel.nack(tag, requeue=True)
 
-    def look(self, now: float, shrinks: bool) -> None:
-        """Warn about late deliveries, and park them. `shrinks`: return those that have not begun. `now`: loop time."""
-        self._overdue.look(now, self.tags.oldest(), self.last_tag())
-        if self._parks and self._parking is None and self.is_late(now):
+    def check_timeout(self, now: float, may_requeue: bool) -> None:
+        """Warn about late deliveries, and park them. `now` is loop time.
+
+        With `may_requeue`, late deliveries whose handlers have not started are requeued, and the prefetch shrinks.
+        """
+        self._ages.check(now, self.tags.oldest_unsettled(), self.last_tag())
+        if self._may_park and self._parking is None and self.is_late(now):
             self._parking = Parking(self.channel)
         if self._parking is not None:
-            self._parking.look(self.is_late(now), self.last_tag())
-        if shrinks and not self.consumer.busy and self._waits_too_long(now):
-            self.consumer.shrink(self._give_back_late)
+            self._parking.check(self.is_late(now), self.last_tag())
+        if may_requeue and not self.consumer.is_changing and self._take_overdue(now):
+            self.consumer.shrink(self._requeue_overdue)
 
     def is_late(self, now: float) -> bool:
         """Return whether the server may soon take back a delivery."""
-        return self._overdue.waiting(now) >= self.tags.oldest()
+        return self._ages.last_overdue_tag(now) >= self.tags.oldest_unsettled()
 
-    def _waits_too_long(self, now: float) -> bool:
-        """Return whether a delivery has waited for almost half of the server's timeout without a handler. Such
-        deliveries are taken out of the pump."""
-        late = self._overdue.waiting(now)
-        if late < self.tags.oldest():
+    def _take_overdue(self, now: float) -> bool:
+        """Take the deliveries out of the pump that have waited for almost half of the server's timeout without a
+        handler.
+
+        Returns whether any delivery has waited that long, in the pump or in the inbox.
+        """
+        overdue_tag = self._ages.last_overdue_tag(now)
+        if overdue_tag < self.tags.oldest_unsettled():
             return False
-        self._taken_back += [one.tag for one in self.take_unbegun(lambda delivery: delivery.tag <= late)]
-        return bool(self._taken_back) or bool(self._inbox and self._inbox[0].tag <= late)
+        self._tags_to_requeue += [
+            unstarted.tag for unstarted in self.take_unstarted(lambda delivery: delivery.tag <= overdue_tag)
+        ]
+        return bool(self._tags_to_requeue) or bool(self._inbox and self._inbox[0].tag <= overdue_tag)
 
-    async def _give_back_late(self) -> None:
-        """Return all deliveries that no handler has begun. No more come, and nothing is held back."""
-        if self._ended:
+    async def _requeue_overdue(self) -> None:
+        """Requeue all deliveries that no handler has started. The consumer calls this once it is paused."""
+        if self._has_ended:
             return
-        given = await self.give_back(lambda raw: True)
+        count = await self.requeue_unstarted(lambda raw: True)
         log.warning(
             "%s: %d messages have waited here for so long that RabbitMQ might take them back (consumer_timeout is %.0f "
             "s); they are given back, and fewer are asked for",
             self._where,
-            given,
+            count,
             self._timeout,
         )

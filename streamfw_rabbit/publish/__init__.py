@@ -1,1 +1,1 @@
-"""Publishing to RabbitMQ: confirmed, with one answer per message."""
+"""Publishing to RabbitMQ: confirmed, with one result per message."""

@@ -2,8 +2,8 @@
 
 Theory of operation
     Unconfirmed messages fill a window, limited by number and bytes, because data written to a socket occupies our
-    memory. If the window is full, publishers wait and are served in order (`_turn`). A publisher does not wait if the
-    window has room and nobody is ahead of it.
+    memory. If the window is full, publishers wait and are served in order (`_send_lock`). A publisher does not wait if
+    the window has capacity and nobody is ahead of it.
 
     If a publisher gives up, its message leaves the window. So a queue without a quorum, which never confirms, does not
     block publishing to other queues.
@@ -22,16 +22,16 @@ from typing import Final
 from streamfw.errors import Blocked, BrokerClosed, BrokerError, PublishError, Unavailable
 from streamfw_rabbit.amqp.channel import Channel, Properties, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import ChannelGone, Closed
+from streamfw_rabbit.errors import ChannelGone, CloseReason
 from streamfw_rabbit.settings import Settings
 
-_PACE: Final = 0.05  # seconds between two attempts to open a channel
-_LOOK: Final = 0.25  # seconds between two checks for expired publishes
-_FEW: Final = 1000  # finished groups that may stay in the list before it is cleaned up
+_REOPEN_DELAY_SECONDS: Final = 0.05  # between two attempts to open a channel
+_EXPIRY_CHECK_SECONDS: Final = 0.25  # between two checks for expired publishes
+_MAX_WATCHED_BEFORE_CLEANUP: Final = 1000  # finished receipts may stay in the list until it is this long
 
 
 class NotSent(Exception):
-    """A message was certainly not sent. `kind` is the error to answer with."""
+    """A message was certainly not sent. `kind` is the type of error to report."""
 
     def __init__(self, kind: type[PublishError], text: str) -> None:
         super().__init__(text)
@@ -39,48 +39,53 @@ class NotSent(Exception):
 
 
 class ConfirmChannel:
-    """See the top of this module. `opened` is awaited for each new channel before anything is published on it. `ended`
-    is called with the reason when a channel has ended."""
+    """A channel with publisher confirms, and its window; see the top of this module.
+
+    `on_opened` is awaited for each new channel before anything is published on it. `on_closed` is called with the
+    reason when a channel has ended.
+    """
 
     def __init__(
         self,
         supervisor: ConnectionSupervisor,
         settings: Settings,
         *,
-        opened: Callable[[Channel], Awaitable[None]] | None = None,
-        ended: Callable[[Closed], None] | None = None,
+        on_opened: Callable[[Channel], Awaitable[None]] | None = None,
+        on_closed: Callable[[CloseReason], None] | None = None,
     ) -> None:
-        self.channel: Channel | None = None
+        self.channel: Channel | None = None  # None until a publish opens one
         self._supervisor = supervisor
         self._settings = settings
-        self._opened = opened
-        self._on_ended = ended
-        self._turn = asyncio.Lock()
-        self._change: asyncio.Future[None] | None = None
-        self._watched: deque[tuple[float, Receipts]] = deque()
-        self._watching: asyncio.TimerHandle | None = None
-        self._closed = False
+        self._on_opened = on_opened
+        self._on_closed = on_closed
+        self._send_lock = asyncio.Lock()  # keeps waiting publishers in order
+        self._change_waiter: asyncio.Future[None] | None = None  # of the publisher that has the lock
+        self._watched: deque[tuple[float, Receipts]] = deque()  # deadline and receipts, in the order of the deadlines
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
 
-    def free(self, size: int) -> Channel | None:
+    def channel_if_ready(self, size: int) -> Channel | None:
         """Return the channel if a body of `size` bytes can be sent at once, without overtaking another publisher."""
         channel = self.channel
-        if channel is None or self._turn.locked() or channel.blocked:
+        if channel is None or self._send_lock.locked() or channel.blocked:
             return None
-        under_way = channel.unconfirmed
-        if under_way:  # the same as in `_has_room`
+        unconfirmed = channel.unconfirmed
+        if unconfirmed:  # the same as in `_has_capacity`
             settings = self._settings
-            if under_way >= settings.window or channel.unconfirmed_bytes + size > settings.window_bytes:
+            if unconfirmed >= settings.window or channel.unconfirmed_bytes + size > settings.window_bytes:
                 return None
         return channel
 
-    def _has_room(self, channel: Channel, size: int) -> bool:
-        """Return whether the window has room. An empty window accepts a message of any size, because it would otherwise
-        wait for ever."""
-        under_way = channel.unconfirmed
-        if not under_way:
+    def _has_capacity(self, channel: Channel, size: int) -> bool:
+        """Return whether the window has capacity.
+
+        An empty window accepts a message of any size, because it would otherwise wait for ever.
+        """
+        unconfirmed = channel.unconfirmed
+        if not unconfirmed:
             return True
         settings = self._settings
-        return under_way < settings.window and channel.unconfirmed_bytes + size <= settings.window_bytes
+        return unconfirmed < settings.window and channel.unconfirmed_bytes + size <= settings.window_bytes
 
     async def send(
         self,
@@ -89,45 +94,49 @@ class ConfirmChannel:
         properties: Properties,
         body: bytes,
         receipts: Receipts,
-        place: int,
+        index: int,
         *,
         mandatory: bool = True,
-        until: float,
+        deadline: float,
     ) -> None:
-        """Publish when it is this caller's turn and there is room, until the deadline (loop time).
+        """Publish after the callers ahead of this one, when the window has capacity. Waits until `deadline` (loop
+        time).
 
         Raises `NotSent` and `BrokerClosed`, and `ValueError` or `TypeError` if AMQP cannot encode the message.
         """
-        async with self._turn:
+        async with self._send_lock:
             while True:
-                channel = await self._until_free(len(body), until)
+                channel = await self._wait_until_ready(len(body), deadline)
                 try:
-                    channel.publish(exchange, key, properties, body, receipts, place, mandatory=mandatory)
+                    channel.publish(exchange, key, properties, body, receipts, index, mandatory=mandatory)
                 except ChannelGone:
                     continue
                 return
 
-    async def _until_free(self, size: int, deadline: float) -> Channel:
+    async def _wait_until_ready(self, size: int, deadline: float) -> Channel:
+        """Return an open channel that can take a body of `size` bytes. Raises `NotSent` at the deadline."""
         while True:
-            if self._closed:
+            if self._is_closed:
                 raise BrokerClosed("the connection to RabbitMQ was closed")
             channel = self.channel
-            blocked = self._supervisor.blocked_since
-            if blocked is not None:
-                await self._until_unblocked(blocked, deadline)
+            blocked_since = self._supervisor.blocked_since
+            if blocked_since is not None:
+                await self._wait_while_blocked(blocked_since, deadline)
             elif channel is None or channel.closed is not None:
                 await self._open(deadline)
-            elif self._has_room(channel, size):
+            elif self._has_capacity(channel, size):
                 return channel
-            elif not await self._changed(deadline):
+            elif not await self._wait_for_change(deadline):
                 raise NotSent(Unavailable, f"the server has not confirmed {channel.unconfirmed} messages before this")
 
-    async def _until_unblocked(self, since: float, deadline: float) -> None:
-        bound = since + self._settings.blocked_timeout
-        if not await self._changed(min(bound, deadline)):
-            took = asyncio.get_running_loop().time() - since
+    async def _wait_while_blocked(self, since: float, deadline: float) -> None:
+        """Wait for the next change. Raises `NotSent` after `blocked_timeout` or at the deadline."""
+        give_up_at = since + self._settings.blocked_timeout
+        if not await self._wait_for_change(min(give_up_at, deadline)):
+            blocked_seconds = asyncio.get_running_loop().time() - since
             raise NotSent(
-                Blocked, f"the server takes no publishes, for {took:.1f} s now: {self._supervisor.describe()}"
+                Blocked,
+                f"the server takes no publishes, for {blocked_seconds:.1f} s now: {self._supervisor.describe()}",
             )
 
     async def _open(self, deadline: float) -> None:
@@ -140,15 +149,15 @@ class ConfirmChannel:
         except BrokerClosed:
             raise
         except BrokerError as error:
-            if not error.transient or asyncio.get_running_loop().time() + _PACE > deadline:
+            if not error.transient or asyncio.get_running_loop().time() + _REOPEN_DELAY_SECONDS > deadline:
                 raise NotSent(Unavailable, str(error)) from error
-            await asyncio.sleep(_PACE)
+            await asyncio.sleep(_REOPEN_DELAY_SECONDS)
             return
-        channel.on_answers = self.wake
-        channel.on_closed = lambda closed: self._ended(channel, closed)
+        channel.on_confirms = self.wake
+        channel.on_closed = lambda closed: self._on_channel_closed(channel, closed)
         try:
-            if self._opened is not None:
-                await self._opened(channel)
+            if self._on_opened is not None:
+                await self._on_opened(channel)
         except BrokerError as error:
             await channel.close()
             if not error.transient:
@@ -157,75 +166,79 @@ class ConfirmChannel:
         if channel.closed is None:
             self.channel = channel
 
-    def _ended(self, channel: Channel, closed: Closed) -> None:
+    def _on_channel_closed(self, channel: Channel, closed: CloseReason) -> None:
         if self.channel is channel:
             self.channel = None
-        if self._on_ended is not None:
-            self._on_ended(closed)
+        if self._on_closed is not None:
+            self._on_closed(closed)
         self.wake()
 
     # Waiting
 
     def wake(self) -> None:
         """Wake waiting publishers after a change."""
-        change = self._change
-        self._change = None
+        change = self._change_waiter
+        self._change_waiter = None
         if change is not None and not change.done():
             change.set_result(None)
 
-    async def _changed(self, deadline: float) -> bool:
+    async def _wait_for_change(self, deadline: float) -> bool:
         """Wait for a change. Return False if there was none until `deadline`."""
         # Only one task waits at a time.
         change = asyncio.get_running_loop().create_future()
-        self._change = change
+        self._change_waiter = change
         try:
             async with asyncio.timeout_at(deadline):
                 await change
         except TimeoutError:
             return False
         finally:
-            self._change = None
+            self._change_waiter = None
         return True
 
-    def watch(self, receipts: Receipts, deadline: float) -> None:
-        """Answer open receipts at `deadline`, or up to a quarter of a second later. Deadlines must not decrease."""
+    def expire_at(self, receipts: Receipts, deadline: float) -> None:
+        """Fail the open results of `receipts` at `deadline`, or up to a quarter of a second later.
+
+        Deadlines must not decrease.
+        """
         self._watched.append((deadline, receipts))
-        if self._watching is None:
-            self._watching = asyncio.get_running_loop().call_later(_LOOK, self._look)
+        if self._expiry_timer is None:
+            self._expiry_timer = asyncio.get_running_loop().call_later(_EXPIRY_CHECK_SECONDS, self._expire_overdue)
 
     @property
-    def watched(self) -> int:
-        """The number of watched groups, including some that are finished."""
+    def watched_count(self) -> int:
+        """The number of watched receipts, including some that are finished."""
         return len(self._watched)
 
-    def _look(self) -> None:
+    def _expire_overdue(self) -> None:
+        """Fail the receipts whose deadline has passed, and free their capacity in a full window."""
         loop = asyncio.get_running_loop()
         now = loop.time()
         watched = self._watched
-        while watched and (not watched[0][1].left or watched[0][0] <= now):
+        while watched and (not watched[0][1].pending_count or watched[0][0] <= now):
             _, receipts = watched.popleft()
-            if receipts.left:
-                self._give_up(receipts)
+            if receipts.pending_count:
+                self._fail_unconfirmed(receipts)
         channel = self.channel
-        if channel is not None and not self._has_room(channel, 0) and channel.let_go():
+        if channel is not None and not self._has_capacity(channel, 0) and channel.forget_abandoned():
             self.wake()
-        if len(watched) > _FEW:
-            # A group without an answer must not keep finished groups behind it in memory.
-            watched = deque([one for one in watched if one[1].left])
+        if len(watched) > _MAX_WATCHED_BEFORE_CLEANUP:
+            # Receipts without a result must not keep finished ones behind them in memory.
+            watched = deque([entry for entry in watched if entry[1].pending_count])
             self._watched = watched
-        self._watching = loop.call_later(_LOOK, self._look) if watched else None
+        self._expiry_timer = loop.call_later(_EXPIRY_CHECK_SECONDS, self._expire_overdue) if watched else None
 
-    def _give_up(self, receipts: Receipts) -> None:
+    def _fail_unconfirmed(self, receipts: Receipts) -> None:
         blocked = self._supervisor.blocked_since is not None
-        why = "the server takes no publishes" if blocked else f"no answer in {self._settings.publish_timeout:g} s"
-        for place in range(len(receipts.answers)):
-            receipts.answer(place, Closed("local", 0, why))
+        reason = "the server takes no publishes" if blocked else f"no answer in {self._settings.publish_timeout:g} s"
+        for index in range(len(receipts.results)):
+            receipts.set_result(index, CloseReason("local", 0, reason))
 
     # Closing
 
     def close(self) -> None:
         """Stop sending. The connection closes the channel."""
-        self._closed = True
-        if self._watching is not None:
-            self._watching.cancel()
+        self._is_closed = True
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         self.wake()

@@ -1,7 +1,7 @@
-"""Makes a dead letter fit an exchange and consumers that were set up for the server's own letters.
+"""Makes a dead letter fit an exchange and consumers that were set up for the server's own dead letters.
 
-The server keeps the properties of a message. It routes the letter by the queue's ``x-dead-letter-routing-key``, or else
-by the message's routing key (https://www.rabbitmq.com/docs/dlx).
+The server keeps the properties of a message. It routes the dead letter by the queue's ``x-dead-letter-routing-key``, or
+else by the message's routing key (https://www.rabbitmq.com/docs/dlx).
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from streamfw.errors import PublishError, Unroutable
 from streamfw.message import Outgoing
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.field_tables import encode_table
-from streamfw_rabbit.amqp.message_headers import LETTER_FROM, as_bytes, detour_header
+from streamfw_rabbit.amqp.message_headers import DEAD_LETTER_ROUTE_HEADER, as_bytes, detour_header
 
-from .routing import failure
+from .routing import publish_error
 
-_REMEDY: Final = (
+_UNROUTABLE_REMEDY: Final = (
     "Bind a queue to it for one of these keys, or state the key that the queue's dead letters have: "
     "RabbitQueue(.., arguments={'x-dead-letter-routing-key': '..'}). Or name the queue of the letters as dead_letter="
 )
 
 
 @runtime_checkable
-class Original(Protocol):
-    """The delivery that a dead letter is made of."""
+class OriginalDelivery(Protocol):
+    """The delivery that a dead letter is made of. `RabbitDelivery` describes these attributes."""
 
     @property
     def properties(self) -> Properties: ...
@@ -39,39 +39,46 @@ class Original(Protocol):
     def dead_letter_key(self) -> str | None: ...
 
 
-def routing_keys(original: Original, exchange: str, usual: str) -> list[str]:
-    """Return the routing keys to try at `exchange`, in order. `usual` is the one that any other message would get.
+def dead_letter_routing_keys(original: OriginalDelivery, exchange: str, default_key: str) -> list[str]:
+    """Return the routing keys to try at `exchange`, in order. `default_key` is the one that any other message would
+    get.
 
-    A key by which `exchange` has delivered the message is left out. The letter would return to its queue without end.
+    A key by which `exchange` has delivered the message is left out. The dead letter would return to its queue without
+    end.
     """
     routes = (original.exchange, original.routing_key), original.last_route
-    circling = {key for source, key in routes if source == exchange}
-    keys = [original.dead_letter_key, exchange if usual in circling else usual]
-    if original.routing_key not in circling:
+    looping_keys = {key for route_exchange, key in routes if route_exchange == exchange}
+    keys = [original.dead_letter_key, exchange if default_key in looping_keys else default_key]
+    if original.routing_key not in looping_keys:
         keys.append(original.routing_key)
     return list(dict.fromkeys(key for key in keys if key is not None))
 
 
-def keep_properties(properties: Properties, original: Original) -> None:
-    """Give a letter's `properties` what headers cannot carry: the types of values, further properties, and the route
-    of the original, which a requeue keeps."""
-    theirs = original.properties
+def copy_original_properties(properties: Properties, original: OriginalDelivery) -> None:
+    """Give a dead letter's `properties` what headers cannot carry: the types of values, further properties, and the
+    route of the original, which a requeue keeps.
+    """
+    original_properties = original.properties
     table = properties.headers
-    for name, value in theirs.headers.items():
+    for name, value in original_properties.headers.items():
         if name in table and table[name] == as_bytes(value):
             with suppress(ValueError, TypeError):  # a value that we can read but not write stays text
                 encode_table({name: value})
                 table[name] = value
-    table[LETTER_FROM] = [original.exchange, original.routing_key]
-    table.update(detour_header(theirs.headers, is_direct=not original.exchange))
-    properties.content_encoding = theirs.content_encoding
-    properties.message_type = theirs.message_type
-    properties.app_id = theirs.app_id
-    if theirs.priority is not None:
-        properties.priority = theirs.priority
+    table[DEAD_LETTER_ROUTE_HEADER] = [original.exchange, original.routing_key]
+    table.update(detour_header(original_properties.headers, is_direct=not original.exchange))
+    properties.content_encoding = original_properties.content_encoding
+    properties.message_type = original_properties.message_type
+    properties.app_id = original_properties.app_id
+    if original_properties.priority is not None:
+        properties.priority = original_properties.priority
 
 
-def unrouted(letter: Outgoing, keys: list[str]) -> PublishError:
-    """Return the error for a letter that its exchange has returned with each of these keys."""
+def unroutable_dead_letter(dead_letter: Outgoing, keys: list[str]) -> PublishError:
+    """Return the error for a dead letter that its exchange has returned with each of these keys."""
     tried = " or ".join(map(repr, keys))
-    return failure(Unroutable, letter, f"exchange {letter.name!r} has no queue for the routing key {tried}. {_REMEDY}")
+    return publish_error(
+        Unroutable,
+        dead_letter,
+        f"exchange {dead_letter.name!r} has no queue for the routing key {tried}. {_UNROUTABLE_REMEDY}",
+    )

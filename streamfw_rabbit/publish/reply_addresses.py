@@ -1,7 +1,7 @@
 """Tries unknown reply addresses on a separate connection before they are trusted.
 
 A direct reply address encodes a process of the server. Publishing to an address that cannot be decoded, or that names
-an unknown node, closes the connection (541; seen on 3.10.8, not on 4.0.5), with everything that is under way. The
+an unknown node, closes the connection (541; seen on 3.10.8, not on 4.0.5), with everything that is in flight. The
 address comes from the sender of a request, who may be anyone. So the first reply to an address is sent on a connection
 of its own. After it was confirmed, later replies use the normal one.
 """
@@ -16,14 +16,14 @@ from streamfw.errors import OutcomeUnknown, PublishError, Unroutable
 from streamfw.message import Outgoing
 from streamfw_rabbit.amqp.channel import Properties, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.settings import Settings, connection_options
 
 from .confirm_channel import ConfirmChannel
-from .refusals import is_refused, refused
+from .refusals import access_error, is_write_refused
 
-_INTERNAL_ERROR: Final = 541
-_KNOWN: Final = 10_000  # limit of remembered addresses
+_INTERNAL_ERROR: Final = 541  # AMQP's reply code
+_MAX_KNOWN_ADDRESSES: Final = 10_000
 
 
 class ReplyAddresses:
@@ -32,13 +32,13 @@ class ReplyAddresses:
     def __init__(self, settings: Settings, tasks: Supervisor) -> None:
         self._settings = settings
         self._tasks = tasks
-        self._known: dict[str, None] = {}
-        self._turn = asyncio.Lock()
+        self._known: dict[str, None] = {}  # used as an ordered set, oldest first
+        self._send_lock = asyncio.Lock()  # one reply at a time, because a bad address ends the connection
         self._supervisor: ConnectionSupervisor | None = None
         self._confirm_channel: ConfirmChannel | None = None
-        self._closed = False
+        self._is_closed = False
 
-    def knows(self, address: str) -> bool:
+    def is_known(self, address: str) -> bool:
         """Return whether a reply to this address was confirmed."""
         return address in self._known
 
@@ -49,43 +49,43 @@ class ReplyAddresses:
     async def send(self, message: Outgoing, properties: Properties, deadline: float) -> PublishError | None:
         """Send a reply on the separate connection. Returns None if it was confirmed. Raises like
         `ConfirmChannel.send`."""
-        where = {"name": message.name, "message_id": message.message_id}
-        async with self._turn:
-            confirm_channel = self._opened()
+        message_fields = {"name": message.name, "message_id": message.message_id}
+        async with self._send_lock:
+            confirm_channel = self._get_confirm_channel()
             receipts = Receipts()
-            confirm_channel.watch(receipts, deadline)
+            confirm_channel.expire_at(receipts, deadline)
             try:
                 await confirm_channel.send(
-                    "", message.name, properties, message.body, receipts, 0, mandatory=False, until=deadline
+                    "", message.name, properties, message.body, receipts, 0, mandatory=False, deadline=deadline
                 )
-                (answer,) = await receipts.wait()
+                (result,) = await receipts.wait()
             finally:
-                if receipts.left:
+                if receipts.pending_count:
                     receipts.abandon()
-        if answer is None:
-            if len(self._known) >= _KNOWN:
+        if result is None:
+            if len(self._known) >= _MAX_KNOWN_ADDRESSES:
                 del self._known[next(iter(self._known))]
             self._known[message.name] = None
             return None
-        if isinstance(answer, Closed) and answer.code == _INTERNAL_ERROR:
-            return Unroutable("the server knows no such reply address", **where)
-        if isinstance(answer, Closed) and is_refused(answer, "", message.name):
-            return refused(message, str(answer))
-        return OutcomeUnknown(f"the reply may have been sent: {answer}", **where)
+        if isinstance(result, CloseReason) and result.code == _INTERNAL_ERROR:
+            return Unroutable("the server knows no such reply address", **message_fields)
+        if isinstance(result, CloseReason) and is_write_refused(result, "", message.name):
+            return access_error(message, str(result))
+        return OutcomeUnknown(f"the reply may have been sent: {result}", **message_fields)
 
-    def _opened(self) -> ConfirmChannel:
+    def _get_confirm_channel(self) -> ConfirmChannel:
         if self._confirm_channel is None:
             options = connection_options(self._settings, "answering")
-            self._supervisor = ConnectionSupervisor(options, worked=True, owner=self._tasks)
+            self._supervisor = ConnectionSupervisor(options, settings_worked=True, owner=self._tasks)
             self._confirm_channel = ConfirmChannel(self._supervisor, self._settings)
-            if self._closed:
+            if self._is_closed:
                 self._confirm_channel.close()
             else:
                 self._supervisor.start()
         return self._confirm_channel
 
     async def close(self) -> None:
-        self._closed = True
+        self._is_closed = True
         if self._confirm_channel is not None:
             self._confirm_channel.close()
         if self._supervisor is not None:

@@ -20,7 +20,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-_SIZE: Final = 16  # bytes of the hash
+_DIGEST_BYTES: Final = 16
 
 
 class StreamIdentity(NamedTuple):
@@ -29,21 +29,23 @@ class StreamIdentity(NamedTuple):
     offset: int
     digest: str
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         """Return it as the text that is stored with an offset."""
         return f"{self.offset}:{self.digest}"
 
     @classmethod
-    def of(cls, text: str | None, below: int, at_most: int) -> StreamIdentity | None:
-        """Return the message from a stored text, if it helps a reader that continues at `below`: it has to be before
-        that, and at most `at_most` messages, because they are all read again."""
-        offset, _, digest = (text or "").partition(":")
-        if not (offset.isascii() and offset.isdigit() and below - at_most <= int(offset) < below):
+    def from_text(cls, stored_text: str | None, resume_offset: int, max_distance: int) -> StreamIdentity | None:
+        """Parse a stored text. Return None unless it helps a reader that continues at `resume_offset`.
+
+        The message has to lie before that offset, by at most `max_distance` messages, because they are all read again.
+        """
+        offset, _, digest = (stored_text or "").partition(":")
+        if not (offset.isascii() and offset.isdigit() and resume_offset - max_distance <= int(offset) < resume_offset):
             return None
         return cls(int(offset), digest)
 
 
-class Seen(NamedTuple):
+class SeenMessage(NamedTuple):
     """The values that identify a message."""
 
     offset: int
@@ -51,48 +53,51 @@ class Seen(NamedTuple):
     timestamp: float
     body: bytes
 
-    def witness(self) -> StreamIdentity:
+    def identity(self) -> StreamIdentity:
         """Return the message's offset and hash."""
-        digest = blake2b(f"{float(self.timestamp)!r} {self.message_id!r} ".encode(), digest_size=_SIZE)
+        digest = blake2b(f"{float(self.timestamp)!r} {self.message_id!r} ".encode(), digest_size=_DIGEST_BYTES)
         digest.update(self.body)
         return StreamIdentity(self.offset, digest.hexdigest())
 
 
-class Trail:
-    """The messages that identify a stream, for one reading. `stored`: the text to store with the offset."""
+class IdentityTracker:
+    """Chooses the message that identifies a stream, for one `ReadSession`.
 
-    __slots__ = ("_last", "_next", "stored")
+    `stored` is the one to store with the offset.
+    """
 
-    def __init__(self, begin: StreamIdentity | None = None) -> None:
-        self._last: Seen | StreamIdentity | None = begin
-        self._next: StreamIdentity | None = None
-        self.stored = begin
+    __slots__ = ("_candidate", "_last", "stored")
 
-    def saw(self, seen: Seen) -> None:
-        """Note a message that was read behind all others."""
+    def __init__(self, initial: StreamIdentity | None = None) -> None:
+        self._last: SeenMessage | StreamIdentity | None = initial  # hashed when it is needed
+        self._candidate: StreamIdentity | None = None  # becomes `stored` once the position has passed it
+        self.stored = initial
+
+    def record_message(self, seen: SeenMessage) -> None:
+        """Record a message that was read after all others."""
         self._last = seen
 
     @property
     def last(self) -> StreamIdentity | None:
         """The last message that was read."""
-        if isinstance(self._last, Seen):
-            self._last = self._last.witness()
+        if isinstance(self._last, SeenMessage):
+            self._last = self._last.identity()
         return self._last
 
     def forget(self) -> None:
         """Forget all messages."""
         self._last = None
-        self._next = None
+        self._candidate = None
         self.stored = None
 
-    def look(self, position: int) -> None:
-        """Note the current position."""
+    def advance(self, position: int) -> None:
+        """Update `stored` to a remembered message that lies before `position`, if there is one."""
         last = self.last
         if last is not None and last.offset < position:
             self.stored = last
-            self._next = None
-        elif self._next is None:
-            self._next = last
-        elif self._next.offset < position:
-            self.stored = self._next
-            self._next = last
+            self._candidate = None
+        elif self._candidate is None:
+            self._candidate = last
+        elif self._candidate.offset < position:
+            self.stored = self._candidate
+            self._candidate = last

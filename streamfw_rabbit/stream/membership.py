@@ -1,22 +1,23 @@
 """Membership in a group that reads a stream: which process reads, where it starts, and which offset is stored.
 
 Theory of operation
-    What this process has read does not depend on a channel. Settlements go into our own position (`stream.Reading`),
-    and it is stored in a bookmark. So after a channel has ended, everything stays valid until another process takes the
-    bookmark. The next channel continues where reading has stopped.
+    What this process has read does not depend on a channel. Settlements go into our own position
+    (`stream.ReadSession`), and it is stored in a *bookmark*, the group's entry in an `OffsetStore`, which one process
+    owns at a time. So after a channel has ended, everything stays valid until another process takes the bookmark. The
+    next channel continues where reading has stopped.
 
     `keep_reading` runs in a loop: connect, declare, take the group's lock, check the bookmark, start a reader, and wait
     for its end. Without a reader, no new handlers start, because another process may have taken over, and two processes
     would break the order. Without the lock, this process stands by and tries again.
 
     `keep_storing` stores the position a few times a second. If another process has taken the bookmark, all unsettled
-    deliveries are lost. The pump is told at once, and a late settlement finds that its `Reading` is over.
+    deliveries are lost. The pump is notified at once, and a late settlement finds that its `ReadSession` is over.
 
     A stream may be deleted and recreated. That is certain if it was missing before it was declared, or if a reader does
-    not find the message that it remembers (`resuming`). The group then starts like a new one.
+    not find the message that it remembers (see `ResumePoint`). The group then starts like a new one.
 
     `move` (a seek) pauses the reader first, so that old messages do not count for the new position. It stores the new
-    offset before it continues. The lock `_storing` excludes storing and moving, and `_opening` excludes starting a
+    offset before it continues. The lock `_store_lock` excludes storing and moving, and `_open_lock` excludes starting a
     reader and moving.
 """
 
@@ -35,36 +36,27 @@ from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw.util.cancellation import ended
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection
 from streamfw_rabbit.settings import Settings
-from streamfw_rabbit.topology.declarations import declare, declared, is_missing
+from streamfw_rabbit.topology.declarations import declare_plan, is_queue_missing, missing_as_transient
 
 from .identity import StreamIdentity
-from .reader import Reader, Survey, survey
+from .reader import StreamBounds, StreamReader, query_bounds
 from .resuming import ResumePoint
-from .stream import WINDOW_LIMIT, Reading, Start, Stream, StreamDelivery, lock_name, stream_plan
+from .stream import MAX_WINDOW_MESSAGES, ReadSession, Start, Stream, StreamDelivery, lock_name, stream_plan
 
 log = logging.getLogger("streamfw.rabbit")
 
-STORE_EVERY: Final = 0.2  # seconds
-STAND_BY: Final = 1.0  # seconds between two attempts of a standby
-LOOK: Final = 5.0  # seconds between two checks where the stream ends
-DOUBT: Final = 10.0  # seconds; if a stream ends before the position for that long, it is another stream
-_SOON: Final = 0.05
-_SLICE: Final = 1.0
-_PAUSE: Final = 2.0  # longest pause between two attempts while there is a connection, in seconds
-_MOST: Final = 65535  # AMQP's prefetch has 16 bits
+STORE_INTERVAL_SECONDS: Final = 0.2
+STANDBY_RETRY_SECONDS: Final = 1.0  # between two attempts of a standby
+END_CHECK_SECONDS: Final = 5.0  # between two checks where the stream ends
+SHORT_STREAM_SECONDS: Final = 10.0  # if a stream ends before the position for that long, it is another stream
+_BLOCKED_CHECK_SECONDS: Final = 0.05  # replaces `END_CHECK_SECONDS` while the reader's messages are not accepted
+_CONNECT_WAIT_SECONDS: Final = 1.0  # after each such wait, the failure is recorded
+_MAX_BACKOFF_SECONDS: Final = 2.0  # between two attempts while there is a connection
+_MAX_PREFETCH: Final = 65535  # AMQP's prefetch has 16 bits
 
 
 class GroupMembership:
-    """The membership of one subscription. `wake` is called if there are new messages, or nothing more to wait for.
-
-    - `reader`: the current reader. None: this process does not read.
-    - `reading`: the state of what was read, with or without a reader.
-    - `end`: the end of the stream at the last check.
-    - `tick`: set it to store the offset now.
-    - `entry`: how the reader continues.
-    - `on_over`: called when the unsettled deliveries are lost.
-    - `stores`: number of stored offsets.
-    """
+    """The membership of one subscription. `wake` is set if there are new messages, or nothing more to wait for."""
 
     def __init__(
         self,
@@ -82,382 +74,419 @@ class GroupMembership:
         self._subscription = subscription
         self._plan = stream_plan(subscription, stream, settings)
         self._lock_name = lock_name(stream.name, subscription.group)
-        self._prefetch = min(stream.prefetch or subscription.prefetch, _MOST)
+        self._prefetch = min(stream.prefetch or subscription.prefetch, _MAX_PREFETCH)
         self._bookmark: Bookmark = stream.store.open(Place(settings.vhost, stream.name, subscription.group))
-        self._opening = asyncio.Lock()
-        self._storing = asyncio.Lock()
-        self.reader: Reader | None = None
-        self.reading: Reading | None = None
-        self.tick = Signal()
-        self._ended = Signal()
-        self.end = 0
-        self.stores = 0
-        self._count: int | None = None  # of the stream's entries, when its end was last looked for
-        self.on_over: Callable[[], None] = lambda: None
-        self._declared: ServerConnection | None = None
-        self._anew = False  # the stream was missing before we declared it, and this was not handled yet
-        self.entry = ResumePoint(0, sure=True)
-        self._held = False
-        self._stands_by = False
-        self._ousted = False
+        self._open_lock = asyncio.Lock()
+        self._store_lock = asyncio.Lock()
+        self.reader: StreamReader | None = None  # None: this process does not read
+        self.reading: ReadSession | None = None  # the state of what was read, with or without a reader
+        self.store_now = Signal()  # set it to store the offset at once
+        self._reader_changed = Signal()  # the reader has ended, or its first message needs a check
+        self.end_offset = 0  # of the stream, at the last check
+        self.store_count = 0  # how many offsets were stored
+        self._entry_count: int | None = None  # of the stream, at the last check of its end
+        self.on_reading_ended: Callable[[], None] = lambda: None  # called when the unsettled deliveries are lost
+        self._declared_on: ServerConnection | None = None  # None: the stream has to be declared again
+        self._was_recreated = False  # the stream was missing before we declared it, and this was not handled yet
+        self.resume_point = ResumePoint(0, is_verified=True)  # how the reader continues
+        self._is_pump_paused = False  # until the next reader starts
+        self._is_standby = False  # another process has the group's lock
+        self._was_ousted = False  # another process has just taken the bookmark
         # A reader that has to be closed, because its channel may still hold the lock.
-        self._ended_one: Reader | None = None
-        self._why = "not open yet"
-        self._trouble = ""
+        self._ended_reader: StreamReader | None = None
+        self._away_reason = "not open yet"  # why there is no reader, for health
+        self._store_trouble = ""  # why the offset cannot be stored; empty if it can
 
-    # -- starting to read
+    # Starting to read
 
-    async def begin(self, connection: ServerConnection) -> bool:
+    async def start_reading(self, connection: ServerConnection) -> bool:
         """Start reading. Return False if another process reads. Raises a `BrokerError`."""
-        async with self._opening:
-            await self._bury()
-            if self._declared is not connection:
-                self._anew |= await is_missing(self._consuming, self._plan)
-                await declare(self._consuming, self._plan, connection.server_version)
-                self._declared = connection
-            reader = await Reader.locked(
+        async with self._open_lock:
+            await self._close_ended_reader()
+            if self._declared_on is not connection:
+                self._was_recreated |= await is_queue_missing(self._consuming, self._plan)
+                await declare_plan(self._consuming, self._plan, connection.server_version)
+                self._declared_on = connection
+            reader = await StreamReader.acquire(
                 connection, self._stream.name, self._lock_name, self._prefetch, self._settings.connect_timeout
             )
             if reader is None:
                 await self._stand_by()
                 return False
             try:
-                with declared(self._plan):
-                    await self._read_on(reader, connection)
+                with missing_as_transient(self._plan):
+                    await self._activate_reader(reader, connection)
             except BaseException as error:
                 if isinstance(error, BrokerUnavailable):
-                    self._declared = None  # the queue may be missing
+                    self._declared_on = None  # the queue may be missing
                 await reader.close()
                 raise
             return True
 
-    async def _bury(self) -> None:
-        reader = self._ended_one
-        self._ended_one = None
+    async def _close_ended_reader(self) -> None:
+        reader = self._ended_reader
+        self._ended_reader = None
         if reader is not None:
             await reader.close()
 
     async def _stand_by(self) -> None:
-        if not self._stands_by:
+        if not self._is_standby:
             log.info("%s: standing by: another process of the group reads it", self._plan.where)
-        # The new reader will find out.
-        self._stands_by = True
-        self._anew = False
-        await self._look_whether_ours()  # the lock may belong to our own last connection
+        self._is_standby = True
+        self._was_recreated = False  # the process that reads will find that out by itself
+        await self._check_bookmark()  # the lock may belong to our own last connection
 
-    async def _read_on(self, reader: Reader, connection: ServerConnection) -> None:
-        await self._look_whether_ours()
-        sure = self.reading is None and await self._take(connection)
+    async def _activate_reader(self, reader: StreamReader, connection: ServerConnection) -> None:
+        """Start a reader that has the group's lock: take the bookmark if needed, consume, and resume the pump."""
+        await self._check_bookmark()
+        is_verified = self.reading is None and await self._take_bookmark(connection)
         assert self.reading is not None
-        if self._anew:
-            async with self._storing:
-                await self._store_and_move(self.reading, await self._start("it was not there any more", connection))
-            self._anew = False
-            sure = True
-        reader.wake = self._wake.set
-        reader.ended = self._reader_ended
-        await self._begin_at(reader, self.reading, sure)
+        if self._was_recreated:
+            async with self._store_lock:
+                await self._store_and_move(
+                    self.reading, await self._start_offset("it was not there any more", connection)
+                )
+            self._was_recreated = False
+            is_verified = True
+        reader.on_delivery = self._wake.set
+        reader.on_ended = self._on_reader_ended
+        await self._start_at_position(reader, self.reading, is_verified)
         self.reader = reader
-        self._stands_by = False
-        self._why = ""
-        if self._held:
-            self._held = False
+        self._is_standby = False
+        self._away_reason = ""
+        if self._is_pump_paused:
+            self._is_pump_paused = False
             self._subscription.pump.release()
         self._wake.set()
 
-    async def _begin_at(self, reader: Reader, reading: Reading, sure: bool) -> None:
-        self.entry = ResumePoint(reading.mark.end, reading.trail.last, sure)
-        await reader.begin(self.entry.asked_for)
+    async def _start_at_position(self, reader: StreamReader, reading: ReadSession, is_verified: bool) -> None:
+        """Consume where `reading` has stopped. `is_verified`: the position is known to belong to this stream."""
+        self.resume_point = ResumePoint(reading.watermark.end, reading.identity_tracker.last, is_verified)
+        await reader.start(self.resume_point.requested_offset)
 
-    async def _look_whether_ours(self) -> None:
-        async with self._storing:
+    async def _check_bookmark(self) -> None:
+        """End the current `ReadSession` if another process has taken the bookmark."""
+        async with self._store_lock:
             if self.reading is not None and not await self._bookmark.is_ours():
-                self._lose()
+                self._lose_bookmark()
 
-    async def _take(self, connection: ServerConnection) -> bool:
+    async def _take_bookmark(self, connection: ServerConnection) -> bool:
         """Take the bookmark, and return whether no offset was stored. If so, store the start, so that messages which
         are published while the group is stopped are not skipped."""
-        async with self._storing:
+        async with self._store_lock:
             self._bookmark.witness = None
             stored = await self._bookmark.take()
-            if stored is not None and not self._anew:
-                witness = StreamIdentity.of(self._bookmark.witness, stored, WINDOW_LIMIT)
-                self.reading = Reading(stored, stored, witness)
+            if stored is not None and not self._was_recreated:
+                identity = StreamIdentity.from_text(self._bookmark.witness, stored, MAX_WINDOW_MESSAGES)
+                self.reading = ReadSession(stored, stored, identity)
                 return False
-            start = await self._start("it was not there any more" if stored else "", connection)
+            start = await self._start_offset("it was not there any more" if stored else "", connection)
             self._bookmark.witness = None
-            ours = await self._bookmark.store(start)
-            self._anew = False
-            if not ours:
+            is_owner = await self._bookmark.store(start)
+            self._was_recreated = False
+            if not is_owner:
                 raise BrokerUnavailable(f"{self._plan.where}: another process has just taken its offset")
-            self.reading = Reading(start, start)
+            self.reading = ReadSession(start, start)
             return True
 
-    async def _start(self, anew: str, connection: ServerConnection | None = None) -> int:
-        """Return the start offset of the group. `anew` says why this is another stream."""
-        start = 0 if self._stream.offset == "first" else await self.resolve(self._stream.offset, connection)
-        if anew:
-            told = "%s: it was deleted and made anew (%s); the group begins it at offset %d"
-            log.warning(told, self._plan.where, anew, start)
+    async def _start_offset(self, recreated_reason: str, connection: ServerConnection | None = None) -> int:
+        """Return the start offset of the group.
+
+        `recreated_reason` says why this is another stream, and is logged if given.
+        """
+        start = 0 if self._stream.offset == "first" else await self.resolve_start(self._stream.offset, connection)
+        if recreated_reason:
+            text = "%s: it was deleted and made anew (%s); the group begins it at offset %d"
+            log.warning(text, self._plan.where, recreated_reason, start)
         return start
 
-    async def resolve(self, start: Start, connection: ServerConnection | None = None) -> int:
+    async def resolve_start(self, start: Start, connection: ServerConnection | None = None) -> int:
         """Return the offset of a start position. Raises a `BrokerError`."""
-        return (await self._surveyed(start, connection)).resolve(start)
+        return (await self._survey(start, connection)).resolve(start)
 
-    async def _surveyed(self, start: Start, connection: ServerConnection | None = None) -> Survey:
+    async def _survey(self, start: Start, connection: ServerConnection | None = None) -> StreamBounds:
+        """Query the stream's bounds and the offset of `start`, and record its end."""
         timeout = self._settings.connect_timeout
-        found = await survey(connection or await self._consuming.connected(timeout), self._stream.name, start, timeout)
-        self.end = found.end or 0
-        return found
+        result = await query_bounds(
+            connection or await self._consuming.connected(timeout), self._stream.name, start, timeout
+        )
+        self.end_offset = result.end or 0
+        return result
 
     async def current_end(self) -> int:
         """Return the offset behind the last message. A survey reads messages, so it is repeated only if the server
         counts another number of them. Raises a `BrokerError`."""
         async with self._consuming.declarations(f"looking at stream {self._stream.name!r}") as channel:
-            told = await channel.queue_declare(self._stream.name, passive=True)
-        count = None if told is None else told.message_count
-        if count != self._count:
-            await self._surveyed("next")
-            self._count = count
-        return self.end
+            reply = await channel.queue_declare(self._stream.name, passive=True)
+        count = None if reply is None else reply.message_count
+        if count != self._entry_count:
+            await self._survey("next")
+            self._entry_count = count
+        return self.end_offset
 
-    # -- losing the reader or the bookmark
+    # Losing the reader or the bookmark
 
-    def _reader_ended(self) -> None:
-        """Called by the channel."""
+    def _on_reader_ended(self) -> None:
+        """Pause the pump and cancel ordered handlers, because another process may now take over.
+
+        The channel calls this.
+        """
         reader = self.reader
         self.reader = None
         if reader is None:
             return
-        self._why = reader.why or ""
-        self._ended_one = reader
-        if reader.gone:
-            self._declared = None
-        self._held = True
+        self._away_reason = reader.end_reason or ""
+        self._ended_reader = reader
+        if reader.was_cancelled:
+            self._declared_on = None
+        self._is_pump_paused = True
         self._subscription.pump.hold()
         self._subscription.pump.cancel_ordered(lambda _: True)  # the lock has ended with the reader
-        self.tick.set()  # so that the next reader does not repeat finished messages
-        self._ended.set()
+        self.store_now.set()  # so that the next reader does not repeat finished messages
+        self._reader_changed.set()
 
-    def resume(self) -> None:
-        """End a hold of the pump, unless the pump has to wait for the next reader."""
-        if not self._held:
+    def resume_pump(self) -> None:
+        """Resume the pump, unless it has to wait for the next reader."""
+        if not self._is_pump_paused:
             self._subscription.pump.release()
 
-    def _lose(self) -> None:
-        """Another process has taken the bookmark, or it was deleted with the stream."""
+    def _lose_bookmark(self) -> None:
+        """End the `ReadSession`, because another process has taken the bookmark, or it was deleted with the stream."""
         reading = self.reading
         self.reading = None
-        why = "it was deleted and made anew" if self._anew else "another process has taken over"
-        self._anew = False
+        reason = "it was deleted and made anew" if self._was_recreated else "another process has taken over"
+        self._was_recreated = False
         if reading is not None:
-            self._ousted = True
-            log.warning("%s: %s; what is out is lost", self._plan.where, why)
-            self._over(reading)
+            self._was_ousted = True
+            log.warning("%s: %s; what is out is lost", self._plan.where, reason)
+            self._end_reading(reading)
 
-    def _over(self, reading: Reading) -> None:
-        reading.live = False
-        self._held = False
-        self.on_over()
+    def _end_reading(self, reading: ReadSession) -> None:
+        """Mark a `ReadSession` as over, and make the pump drop its deliveries."""
+        reading.is_live = False
+        self._is_pump_paused = False
+        self.on_reading_ended()
         self._subscription.pump.hold()
-        self._subscription.pump.release(drop=_is_over)
+        self._subscription.pump.release(drop=_is_reading_over)
 
-    # -- the loop
+    # The loop
 
     async def keep_reading(self) -> None:
-        """Run until cancelled. Raises a `BrokerError` that will not go away."""
+        """Keep a reader running, or stand by, until cancelled. Raises a `BrokerError` that is permanent."""
         attempt = 0
         while True:
             try:
                 if self.reader is not None:
-                    await self._until_its_end(self.reader)
+                    await self._monitor_reader(self.reader)
                 # Another process also believes that it holds the lock, so wait before the next attempt.
-                if self._ousted:
-                    self._ousted = False
-                    await asyncio.sleep(STAND_BY)
-                if not await self.begin(await self._connected()):
-                    await asyncio.sleep(STAND_BY)
+                if self._was_ousted:
+                    self._was_ousted = False
+                    await asyncio.sleep(STANDBY_RETRY_SECONDS)
+                if not await self.start_reading(await self._wait_for_connection()):
+                    await asyncio.sleep(STANDBY_RETRY_SECONDS)
                 attempt = 0
             except BrokerError as error:
-                await self._failed(error)
+                await self._record_failure(error)
                 log.log(logging.DEBUG if attempt else logging.INFO, "%s: %s; trying again", self._plan.where, error)
-                await asyncio.sleep(min(backoff(attempt), _PAUSE))
+                await asyncio.sleep(min(backoff(attempt), _MAX_BACKOFF_SECONDS))
                 attempt += 1
 
-    async def _connected(self) -> ServerConnection:
+    async def _wait_for_connection(self) -> ServerConnection:
         """Wait for the server, as long as needed."""
         while True:
             try:
-                return await self._consuming.connected(_SLICE)
+                return await self._consuming.connected(_CONNECT_WAIT_SECONDS)
             except BrokerUnavailable as error:
-                await self._failed(error)
+                await self._record_failure(error)
 
-    async def _failed(self, error: BrokerError) -> None:
-        """Note that this process does not read for now. Its messages may belong to another process."""
+    async def _record_failure(self, error: BrokerError) -> None:
+        """Record that this process does not read for now.
+
+        Its messages may belong to another process. Raises a permanent error.
+        """
         if not error.transient:
             raise error
-        self._why = str(error)
-        self._stands_by = False
+        self._away_reason = str(error)
+        self._is_standby = False
         if self.reader is not None:
             return
         try:
-            await self._look_whether_ours()
-        except BrokerError as of_the_store:
-            if not of_the_store.transient:
+            await self._check_bookmark()
+        except BrokerError as store_error:
+            if not store_error.transient:
                 raise
 
-    async def _until_its_end(self, reader: Reader) -> None:
-        while reader.why is None:
-            await self._ended.wait_for(_SOON if self.entry.blocked and not self.entry.is_short else LOOK)
-            if reader.why is None and not (self.entry.sure and reader.at_the_end):
-                await self._look(reader)
+    async def _monitor_reader(self, reader: StreamReader) -> None:
+        """Return when the reader has ended.
 
-    # -- beginning and end of the stream
+        Meanwhile check the stream's bounds at intervals, unless it is verified and read to its end.
+        """
+        while reader.end_reason is None:
+            await self._reader_changed.wait_for(
+                _BLOCKED_CHECK_SECONDS
+                if self.resume_point.is_blocked and not self.resume_point.is_short
+                else END_CHECK_SECONDS
+            )
+            if reader.end_reason is None and not (self.resume_point.is_verified and reader.is_caught_up):
+                await self._check_stream(reader)
 
-    def came(self, first: StreamDelivery) -> bool:
+    # Beginning and end of the stream
+
+    def accept_first(self, first: StreamDelivery) -> bool:
         """Check the first message of a reader, and return whether to accept it. If it is not the expected one, the
         reason is found out soon."""
-        taken = self.entry.came(first.seen())
-        if not self.entry.sure:
-            self._ended.set()
-        return taken
+        is_accepted = self.resume_point.accept_first(first.as_seen())
+        if not self.resume_point.is_verified:
+            self._reader_changed.set()
+        return is_accepted
 
-    async def _look(self, reader: Reader) -> None:
-        found = await self._surveyed("next")
-        entry = self.entry
+    async def _check_stream(self, reader: StreamReader) -> None:
+        """Query the stream's bounds, and act if they show that it was recreated or has lost messages."""
+        bounds = await self._survey("next")
+        resume_point = self.resume_point
         reading = self.reading
-        if reading is None or self.reader is not reader or entry.sure:
+        if reading is None or self.reader is not reader or resume_point.is_verified:
             return
-        was_short = entry.is_short
-        verdict = entry.look(found.first, found.end, asyncio.get_running_loop().time(), DOUBT, found.count)
-        if entry.is_short and not was_short:
-            log.warning("%s: %s, which was read", self._plan.where, entry.why)
-        if entry.gone is not None:
-            log.error("%s: offsets %d to %d are gone", self._plan.where, *entry.gone)
+        was_short = resume_point.is_short
+        verdict = resume_point.check_bounds(
+            bounds.first, bounds.end, asyncio.get_running_loop().time(), SHORT_STREAM_SECONDS, bounds.count
+        )
+        if resume_point.is_short and not was_short:
+            log.warning("%s: %s, which was read", self._plan.where, resume_point.reason)
+        if resume_point.missing_range is not None:
+            log.error("%s: offsets %d to %d are gone", self._plan.where, *resume_point.missing_range)
         if verdict == "another":
-            start = await self._start(entry.why)
-            if self.entry is entry:  # the position was not moved meanwhile
+            start = await self._start_offset(resume_point.reason)
+            if self.resume_point is resume_point:  # the position was not moved meanwhile
                 await self.move(start)
         elif verdict == "no telling":
-            await self._go_on_without_witness(reader, reading)
+            await self._resume_without_identity(reader, reading)
 
-    async def _go_on_without_witness(self, reader: Reader, reading: Reading) -> None:
-        async with self._opening:
+    async def _resume_without_identity(self, reader: StreamReader, reading: ReadSession) -> None:
+        """Restart the reader at its position, because the remembered message can no longer be compared."""
+        async with self._open_lock:
             if self.reader is reader and self.reading is reading:
                 await reader.pause()
-                reading.trail.forget()
-                await self._resume(reader, sure=False)
+                reading.identity_tracker.forget()
+                await self._restart_reader(reader, is_verified=False)
 
-    # -- moving
+    # Moving
 
-    async def move(self, to: int) -> None:
-        """Continue at another position, and store that first. Queued messages are dropped, and running handlers are
-        marked as lost. Raises a `BrokerError`. Then nothing has moved, unless the store did not answer."""
-        async with self._opening:
+    async def move(self, offset: int) -> None:
+        """Continue at another position, and store that first.
+
+        Queued messages are dropped, and running handlers are marked as lost. Raises a `BrokerError`. Then nothing has
+        moved, unless the store did not reply.
+        """
+        async with self._open_lock:
             reader = self.reader
             reading = self.reading
             if reader is None or reading is None:
-                who = "another process reads it; seek there" if self._stands_by else f"{self._why}; seek again"
-                raise BrokerUnavailable(f"{self._plan.where}: {who}")
+                reason = (
+                    "another process reads it; seek there" if self._is_standby else f"{self._away_reason}; seek again"
+                )
+                raise BrokerUnavailable(f"{self._plan.where}: {reason}")
             await reader.pause()
             try:
-                async with self._storing:
-                    await self._store_and_move(reading, to)
+                async with self._store_lock:
+                    await self._store_and_move(reading, offset)
             finally:
-                await self._resume(reader, sure=reading is not self.reading)
+                await self._restart_reader(reader, is_verified=reading is not self.reading)
 
-    async def _store_and_move(self, reading: Reading, to: int) -> None:
+    async def _store_and_move(self, reading: ReadSession, offset: int) -> None:
         reading.committed = None  # after an error it may have arrived, so the valid offset is stored again
         self._bookmark.witness = None
-        if not await self._bookmark.store(to):
-            self._lose()
+        if not await self._bookmark.store(offset):
+            self._lose_bookmark()
             raise BrokerUnavailable(f"{self._plan.where}: another process has taken over; seek there")
-        self.reading = Reading(to, to)
-        self._over(reading)
+        self.reading = ReadSession(offset, offset)
+        self._end_reading(reading)
 
-    async def _resume(self, reader: Reader, sure: bool) -> None:
+    async def _restart_reader(self, reader: StreamReader, is_verified: bool) -> None:
         """Continue from the current position. If that fails, the next reader will."""
         try:
             if self.reading is None:
                 raise BrokerUnavailable("another process has taken over")
-            await self._begin_at(reader, self.reading, sure)
+            await self._start_at_position(reader, self.reading, is_verified)
             self._wake.set()
         except BrokerError as error:
             await reader.close(str(error))
 
-    # -- storing
+    # Storing
 
     async def keep_storing(self) -> None:
-        """Run until cancelled. Raises a `BrokerError` that will not go away."""
+        """Store the position at intervals, until cancelled. Raises a `BrokerError` that is permanent."""
         while True:
-            await self.tick.wait_for(STORE_EVERY)
-            await self.store()
+            await self.store_now.wait_for(STORE_INTERVAL_SECONDS)
+            await self.store_position()
 
-    async def store(self) -> bool:
-        """Store the position, and return whether it is stored. Raises a `BrokerError` that will not go away."""
-        async with self._storing:
+    async def store_position(self) -> bool:
+        """Store the position, and return whether it is stored. Raises a `BrokerError` that is permanent."""
+        async with self._store_lock:
             reading = self.reading
-            if reading is None or (position := reading.look()) == reading.committed:
+            if reading is None or (position := reading.update_position()) == reading.committed:
                 return True
-            witness = reading.trail.stored
-            self._bookmark.witness = None if witness is None else witness.text()
+            identity = reading.identity_tracker.stored
+            self._bookmark.witness = None if identity is None else identity.to_text()
             try:
-                ours = await self._bookmark.store(position)
+                is_owner = await self._bookmark.store(position)
             except BrokerError as error:
                 reading.committed = None
-                self._note_trouble(error)
+                self._record_store_error(error)
                 return False
-            self._trouble = ""
-            if ours:
+            self._store_trouble = ""
+            if is_owner:
                 reading.committed = position
-                self.stores += 1
+                self.store_count += 1
                 return True
-            self._lose()
+            self._lose_bookmark()
         if self.reader is not None:
             await self.reader.close("another process has taken over")
         return False
 
-    def _note_trouble(self, error: BrokerError) -> None:
+    def _record_store_error(self, error: BrokerError) -> None:
         if not error.transient:
             raise error
-        if not self._trouble:
+        if not self._store_trouble:
             log.warning("%s: its offset cannot be stored: %s; trying again", self._plan.where, error)
-        self._trouble = f"its offset cannot be stored: {error}"
+        self._store_trouble = f"its offset cannot be stored: {error}"
 
-    # -- closing
+    # Closing
 
-    async def close(self, seconds: float) -> None:
-        """Store the position within `seconds`, and let other processes read. Never raises if a server is away."""
-        storing = self._consuming.tasks.spawn("storing the last position", self._last())
-        await asyncio.wait({storing}, timeout=seconds)
+    async def close(self, timeout: float) -> None:
+        """Store the position within `timeout`, and let other processes read.
+
+        Never raises if a server is unreachable.
+        """
+        storing = self._consuming.tasks.spawn("storing the last position", self._store_final_position())
+        await asyncio.wait({storing}, timeout=timeout)
         await ended((storing,))
         reading = self.reading
         self.reading = None
         if reading is not None:
-            self._over(reading)
+            self._end_reading(reading)
         if self.reader is not None:
             await self.reader.close()
-        await self._bury()
+        await self._close_ended_reader()
         await self._bookmark.close()
 
-    async def _last(self) -> None:
+    async def _store_final_position(self) -> None:
         try:
-            await self.store()
+            await self.store_position()
         except BrokerError as error:
             log.warning("%s: %s", self._plan.where, error)
 
     def health(self) -> Health:
         """See `Source.health`. The source is live if it reads or stands by."""
-        if self._stands_by:
+        if self._is_standby:
             return Health(True, "standing by: another process of the group reads it", "standby")
         if self.reader is None:
-            return Health(False, self._why, "away")
-        if self.entry.is_short:
-            return Health(False, f"{self.entry.why}, which was read")
-        return Health(not self._trouble, self._trouble)
+            return Health(False, self._away_reason, "away")
+        if self.resume_point.is_short:
+            return Health(False, f"{self.resume_point.reason}, which was read")
+        return Health(not self._store_trouble, self._store_trouble)
 
 
-def _is_over(delivery: Delivery) -> bool:
-    reading: Reading = delivery.reading  # type: ignore[attr-defined]
-    return not reading.live
+def _is_reading_over(delivery: Delivery) -> bool:
+    reading: ReadSession = delivery.reading  # type: ignore[attr-defined]
+    return not reading.is_live

@@ -9,7 +9,7 @@ Facts about the server (3.10.8; also 4.0.5 and 4.3.6 unless noted; https://www.r
   requested offset.
 - Offsets have gaps, because the log has other entries as well.
 - A consumer with an offset behind the end waits for it, without an error.
-- ``queue.declare`` returns a number of messages that is some seconds old. It does not tell the end, but a number above
+- ``queue.declare`` returns a number of messages that is some seconds old. It does not show the end, but a number above
   0 means that the stream is not empty.
 
 In a cluster, the reader sees its own node's replica, which may lag. So a start at the end may get older messages.
@@ -29,145 +29,148 @@ import msgspec
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_rabbit.amqp.channel import Channel, FieldValue, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ServerConnection
-from streamfw_rabbit.errors import ChannelGone, Closed, NotFound
+from streamfw_rabbit.errors import ChannelGone, CloseReason, NotFound
 
-from .stream import LOCK_TAG, OFFSET, Start
+from .stream import LOCK_TAG, STREAM_OFFSET, Start
 
-_EMPTY: Final = 0.25  # seconds without an answer until a stream that looks empty counts as empty
-_WHOLE: Final = 10_000  # more than the number of messages in a chunk
+_EMPTY_TIMEOUT_SECONDS: Final = 0.25  # without a message for this long, a stream that seems empty counts as empty
+_WHOLE_CHUNK_PREFETCH: Final = 10_000  # more than the number of messages in a chunk
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # AMQP has no earlier times
-_ACCESS_REFUSED = 403
-_LOCKED = 405
+_ACCESS_REFUSED = 403  # AMQP's reply code
+_RESOURCE_LOCKED = 405  # AMQP's reply code
 
 
-class Survey(msgspec.Struct, frozen=True):
-    """Where a stream begins and ends: its first offset, the first one of the last chunk, and the one behind the last
-    message. `at`: the offset of a time. All None: the stream is empty.
+class StreamBounds(msgspec.Struct, frozen=True):
+    """Where a stream begins and ends. If all offsets are None, the stream is empty.
 
-    These are from the node's own replica. `count` is the leader's number of entries, some seconds ago.
+    The offsets are from the node's own replica. A *chunk* is a group of messages that the server has written together.
     """
 
-    first: int | None = None
-    last: int | None = None
-    end: int | None = None
-    at: int | None = None
-    count: int = 0
+    first: int | None = None  # the first offset
+    last_chunk: int | None = None  # the first offset of the last chunk
+    end: int | None = None  # the offset after the last message
+    at: int | None = None  # the offset of the time that was asked for
+    count: int = 0  # the leader's number of entries, some seconds ago
 
     def resolve(self, start: Start) -> int:
         """Return the offset of a start position. For an empty stream it is 0, so that no new message is skipped."""
-        if self.first is None or self.last is None or self.end is None:
+        if self.first is None or self.last_chunk is None or self.end is None:
             return 0
         if isinstance(start, int):
             return max(self.first, min(start, self.end))
         if isinstance(start, datetime):
             return self.end if self.at is None else self.at
-        return {"first": self.first, "last": self.last, "next": self.end}[start]
+        return {"first": self.first, "last": self.last_chunk, "next": self.end}[start]
 
 
-async def survey(connection: ServerConnection, stream: str, start: Start = "next", timeout: float = 10.0) -> Survey:
+async def query_bounds(
+    connection: ServerConnection, stream: str, start: Start = "next", timeout: float = 10.0
+) -> StreamBounds:
     """Find out where a stream begins and ends, and the offset of `start` if that is a time. Raises a `BrokerError`."""
     async with connection.declarations(f"looking at stream {stream!r}") as library:
-        told = await library.queue_declare(stream, passive=True)
-    count = 0 if told is None else told.message_count or 0
+        reply = await library.queue_declare(stream, passive=True)
+    count = 0 if reply is None else reply.message_count or 0
     channel = await connection.channel(timeout=timeout)
     try:
-        async with asyncio.timeout(timeout + _EMPTY):
-            found = await _looked(channel, stream, start, may_be_empty=not count)
+        async with asyncio.timeout(timeout + _EMPTY_TIMEOUT_SECONDS):
+            offsets = await _probe_offsets(channel, stream, start, may_be_empty=not count)
     except TimeoutError:
         raise BrokerUnavailable(f"stream {stream!r}: nothing of it came within {timeout:g} s") from None
     finally:
         await channel.close()
-    if found["last"]:
-        return Survey(
-            first=min(found["first"], default=found["last"][0]),
-            last=found["last"][0],
-            end=found["last"][-1] + 1,
-            at=min(found["at"], default=None),
+    if offsets["last"]:
+        return StreamBounds(
+            first=min(offsets["first"], default=offsets["last"][0]),
+            last_chunk=offsets["last"][0],
+            end=offsets["last"][-1] + 1,
+            at=min(offsets["at"], default=None),
             count=count,
         )
-    return Survey()
+    return StreamBounds()
 
 
-async def _looked(channel: Channel, stream: str, start: Start, may_be_empty: bool) -> dict[str, list[int]]:
-    """Return the first offsets of consumers with different starts. The server serves all consumers of a channel in one
-    go, so when the last chunk has arrived, the others are complete."""
-    came = asyncio.Event()
-    channel.on_delivery = came.set
+async def _probe_offsets(channel: Channel, stream: str, start: Start, may_be_empty: bool) -> dict[str, list[int]]:
+    """Start consumers at ``first``, ``last`` and, for a time, ``at``. Return the offsets that each has got, by that
+    name.
+
+    The server serves all consumers of a channel in one go, so when the last chunk has arrived, the others are complete.
+    """
+    arrived = asyncio.Event()
+    channel.on_delivery = arrived.set
     await channel.qos(1)
-    await channel.consume(stream, "first", arguments={OFFSET: "first"})
+    await channel.consume(stream, "first", arguments={STREAM_OFFSET: "first"})
     if isinstance(start, datetime):
-        await channel.consume(stream, "at", arguments={OFFSET: max(start, _EPOCH).replace(microsecond=0)})
-    await channel.qos(_WHOLE)
-    await channel.consume(stream, "last", arguments={OFFSET: "last"})
-    found: dict[str, list[int]] = {"first": [], "at": [], "last": []}
-    while not found["last"]:
+        await channel.consume(stream, "at", arguments={STREAM_OFFSET: max(start, _EPOCH).replace(microsecond=0)})
+    await channel.qos(_WHOLE_CHUNK_PREFETCH)
+    await channel.consume(stream, "last", arguments={STREAM_OFFSET: "last"})
+    offsets: dict[str, list[int]] = {"first": [], "at": [], "last": []}
+    while not offsets["last"]:
         if not channel.inbox:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_EMPTY):
-                    await came.wait()
-        came.clear()
-        await channel.qos(1)  # the answer comes after everything that was sent before, also if this process was slow
+                async with asyncio.timeout(_EMPTY_TIMEOUT_SECONDS):
+                    await arrived.wait()
+        arrived.clear()
+        await channel.qos(1)  # the reply comes after everything that was sent before, also if this process was slow
         for raw in channel.take():
             if (offset := offset_of(raw)) is not None:
-                found[raw.consumer_tag].append(offset)
-        if may_be_empty and not any(found.values()):
+                offsets[raw.consumer_tag].append(offset)
+        if may_be_empty and not any(offsets.values()):
             break
-    return found
+    return offsets
 
 
 def offset_of(raw: RawDelivery) -> int | None:
     """Return the offset of a message, or None if it cannot be read."""
     try:
-        offset = raw.properties.headers.get(OFFSET)
+        offset = raw.properties.headers.get(STREAM_OFFSET)
     except ValueError:
         return None
     return offset if type(offset) is int else None
 
 
-class Reader:
-    """The channel that reads a stream for a group. Create it with `locked`, and call `begin` to start.
+class StreamReader:
+    """The channel that reads a stream for a group. Create it with `acquire`, and call `start` to start.
 
     The lock is an exclusive queue with a consumer on the same channel. When the channel ends for any reason, another
     reader can get the lock at once.
 
-    `ended` is called once with the reason when reading stops. `wake` is called when messages have arrived. Both are
-    called directly by the channel.
+    `on_ended` is called once when reading stops. `on_delivery` is called when messages have arrived. Both are called
+    directly by the channel.
     """
 
     def __init__(self, channel: Channel, stream: str, prefetch: int) -> None:
-        self.why: str | None = None
-        """Why it has ended."""
-        self.gone = False
+        self.end_reason: str | None = None
+        """Why reading has ended. None until then."""
+        self.was_cancelled = False
         """The server has ended the consumer: the stream was deleted, or moved."""
-        self.ended: Callable[[], None] = lambda: None
-        self.wake: Callable[[], object] = lambda: None
+        self.on_ended: Callable[[], None] = lambda: None
+        self.on_delivery: Callable[[], object] = lambda: None
         self._channel = channel
         self._stream = stream
         self._prefetch = prefetch
-        self._tag = ""
-        self._flows = False
-        self._buffer: list[RawDelivery] = []
-        # Messages since the last acknowledgement, and the last tag.
-        self._taken = 0
-        self._latest = 0
+        self._consumer_tag = ""  # of the stream's consumer, not the lock's
+        self._is_consuming = False  # between `start` and `pause`
+        self._buffer: list[RawDelivery] = []  # taken from the channel, and not by `take` yet
+        self._unacked_count = 0  # messages taken since the last acknowledgement
+        self._last_taken_tag = 0  # the next acknowledgement covers everything up to it
 
     @classmethod
-    async def locked(
-        cls, connection: ServerConnection, stream: str, lock: str, prefetch: int, timeout: float
-    ) -> Reader | None:
+    async def acquire(
+        cls, connection: ServerConnection, stream: str, lock_queue: str, prefetch: int, timeout: float
+    ) -> StreamReader | None:
         """Take the lock and return a reader, or None if another process has it. Raises a `BrokerError`."""
-        doing = f"locking the group's reader by queue {lock!r}"
+        doing = f"locking the group's reader by queue {lock_queue!r}"
         try:
             async with connection.declarations(doing) as library:
-                await library.queue_declare(lock, exclusive=True, auto_delete=True)
+                await library.queue_declare(lock_queue, exclusive=True, auto_delete=True)
         except ChannelGone as error:
-            if error.closed.code == _LOCKED:
+            if error.closed.code == _RESOURCE_LOCKED:
                 return None
             raise
         channel = await connection.channel(timeout=timeout)
         try:
             reader = cls(channel, stream, prefetch)
-            await channel.consume(lock, LOCK_TAG, no_ack=True, exclusive=True)
+            await channel.consume(lock_queue, LOCK_TAG, no_ack=True, exclusive=True)
         except BaseException as error:
             await channel.close()
             if isinstance(error, ChannelGone) and error.closed.code == _ACCESS_REFUSED:
@@ -175,76 +178,76 @@ class Reader:
             if isinstance(error, NotFound):
                 return None  # that source has just closed, and its queue was deleted
             raise
-        channel.on_closed = reader._closed
-        channel.on_cancelled = reader._cancelled
+        channel.on_closed = reader._on_channel_closed
+        channel.on_cancelled = reader._on_consumer_cancelled
         if channel.closed is not None:
             raise ChannelGone(channel.closed, doing)
         return reader
 
-    async def begin(self, at: int) -> None:
+    async def start(self, offset: int) -> None:
         """Start reading at an offset. Raises a `BrokerError`."""
         self._raise_if_ended()
         channel = self._channel
-        self._tag = f"{self._stream[:100]}-{secrets.token_hex(4)}"
-        channel.on_delivery = self._delivered
+        self._consumer_tag = f"{self._stream[:100]}-{secrets.token_hex(4)}"
+        channel.on_delivery = self._on_channel_delivery
         await channel.qos(self._prefetch)
-        arguments: dict[str, FieldValue] = {OFFSET: at}
-        await channel.consume(self._stream, self._tag, arguments=arguments)
+        arguments: dict[str, FieldValue] = {STREAM_OFFSET: offset}
+        await channel.consume(self._stream, self._consumer_tag, arguments=arguments)
         await channel.forbid_restart()
         self._raise_if_ended()
-        self._flows = True
+        self._is_consuming = True
 
     async def pause(self) -> None:
-        """Stop reading until `begin` is called. Messages that were not taken are dropped. Raises a `BrokerError`."""
+        """Stop reading until `start` is called. Messages that were not taken are dropped. Raises a `BrokerError`."""
         self._raise_if_ended()
-        if self._flows:
-            self._flows = False
-            await self._channel.cancel(self._tag)
+        if self._is_consuming:
+            self._is_consuming = False
+            await self._channel.cancel(self._consumer_tag)
         self._buffer += self._channel.take()
-        self._note(self._buffer)
+        self._record_taken(self._buffer)
         self._buffer.clear()
         self._acknowledge()
 
     def _raise_if_ended(self) -> None:
-        if self.why is not None:
-            raise BrokerUnavailable(f"reading stream {self._stream!r}: {self.why}")
+        if self.end_reason is not None:
+            raise BrokerUnavailable(f"reading stream {self._stream!r}: {self.end_reason}")
 
     # Callbacks of the channel
 
-    def _delivered(self) -> None:
-        self.wake()
+    def _on_channel_delivery(self) -> None:
+        self.on_delivery()
 
-    def _closed(self, closed: Closed) -> None:
-        self._end(str(closed))
+    def _on_channel_closed(self, closed: CloseReason) -> None:
+        self._mark_ended(str(closed))
 
-    def _cancelled(self, tag: str) -> None:
-        if tag == self._tag:
-            self.gone = True
-            self._end(f"the server ended the consumer of stream {self._stream!r}: it was deleted, or moved")
+    def _on_consumer_cancelled(self, tag: str) -> None:
+        if tag == self._consumer_tag:
+            self.was_cancelled = True
+            self._mark_ended(f"the server ended the consumer of stream {self._stream!r}: it was deleted, or moved")
         else:
-            self._end("the server ended the group's lock")
+            self._mark_ended("the server ended the group's lock")
 
-    def _end(self, why: str) -> None:
-        if self.why is None:
-            self.why = why
+    def _mark_ended(self, reason: str) -> None:
+        if self.end_reason is None:
+            self.end_reason = reason
             self._buffer.clear()
-            self.ended()
+            self.on_ended()
 
     # Taking messages
 
     @property
-    def waiting(self) -> int:
+    def buffered_count(self) -> int:
         """The number of messages that were not taken."""
-        return len(self._buffer) + (len(self._channel.inbox) if self.why is None else 0)
+        return len(self._buffer) + (len(self._channel.inbox) if self.end_reason is None else 0)
 
     @property
-    def at_the_end(self) -> bool:
-        """Whether everything that the prefetch allows has arrived or was not available."""
-        return self.waiting + self._taken < self._prefetch
+    def is_caught_up(self) -> bool:
+        """Whether the server has sent less than the prefetch allows, which means that it has no more."""
+        return self.buffered_count + self._unacked_count < self._prefetch
 
     def take(self, limit: int, max_bytes: int) -> Sequence[RawDelivery]:
         """Return the next messages in order: at most `limit`, with about `max_bytes` in total, but at least one."""
-        if self.why is not None or not self._flows:
+        if self.end_reason is not None or not self._is_consuming:
             return ()
         if not self._buffer:
             self._buffer = self._channel.take()
@@ -257,28 +260,29 @@ class Reader:
         taken = self._buffer[:count]
         del self._buffer[:count]
         if taken:
-            self._note(taken)
-            if not self._buffer or self._taken * 2 >= self._prefetch:
+            self._record_taken(taken)
+            if not self._buffer or self._unacked_count * 2 >= self._prefetch:
                 self._acknowledge()
         return taken
 
-    def _note(self, taken: Sequence[RawDelivery]) -> None:
-        self._taken += len(taken)
+    def _record_taken(self, taken: Sequence[RawDelivery]) -> None:
+        self._unacked_count += len(taken)
         for raw in reversed(taken):
             # Not for messages that were published to the lock's queue, which has no acknowledgements.
-            if raw.consumer_tag == self._tag:
-                self._latest = raw.tag
+            if raw.consumer_tag == self._consumer_tag:
+                self._last_taken_tag = raw.tag
                 break
 
     def _acknowledge(self) -> None:
-        if self._taken:
-            self._taken = 0
-            self._channel.ack(self._latest, multiple=True)
+        """Acknowledge the taken messages, which lets the server send as many more."""
+        if self._unacked_count:
+            self._unacked_count = 0
+            self._channel.ack(self._last_taken_tag, multiple=True)
 
-    async def close(self, why: str = "closed by us") -> None:
+    async def close(self, reason: str = "closed by us") -> None:
         """Release the lock and close the channel. The lock comes first, because the channel closes slowly. Never
         raises."""
-        self._end(why)
+        self._mark_ended(reason)
         try:
             await self._channel.cancel(LOCK_TAG)
         except BrokerError:

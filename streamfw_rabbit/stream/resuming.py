@@ -1,13 +1,13 @@
 """Decides how a reader continues in a stream: whether it is still the same stream, and which messages are missing.
 
-The reader asks for the remembered message (see `identity`), or for the next one if none is remembered. There are these
+The reader requests the remembered message (see `identity`), or for the next one if none is remembered. There are these
 cases:
 
 - The expected message arrives: continue.
 - Another message has its offset, or a later one arrives although the server has deleted nothing: another stream.
 - A later message arrives, and the server has deleted the expected one: it cannot be decided, so continue with the next
   one.
-- Nothing arrives, and the stream ends earlier: another stream, or it has lost its end. But the server that answered may
+- Nothing arrives, and the stream ends earlier: another stream, or it has lost its end. But the server that replied may
   be a replica that lags behind, so this is not decided at once, nor while the leader has enough entries.
 
 Does no I/O.
@@ -17,75 +17,85 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias
 
-from .identity import Seen, StreamIdentity
+from .identity import SeenMessage, StreamIdentity
 
-Verdict: TypeAlias = Literal["open", "well", "another", "no telling"]
+# "open": not decided yet. "well": the same stream. "another": a recreated one. "no telling": it cannot be decided,
+# because the remembered message was deleted.
+StreamVerdict: TypeAlias = Literal["open", "well", "another", "no telling"]
 
 
 class ResumePoint:
-    """The state of one reader. `sure`: it is certainly the same stream.
+    """Where one reader continues, and what is known so far about whether the stream is still the same.
 
-    - `next`: the offset to continue at. `asked_for`: the offset that the reader starts at for this.
-    - `untried`: nothing has arrived yet. `blocked`: messages must not be accepted, because they may belong to another
-      stream.
-    - `gone`: the first missing offset, and the one behind the last. `why`: why it is another stream.
+    `identity` is the remembered message. `is_verified`: it is certainly the same stream.
     """
 
-    def __init__(self, following: int, witness: StreamIdentity | None = None, sure: bool = False) -> None:
-        self._witness = None if sure else witness
-        self.next = following
-        self.sure = sure
-        self.asked_for = following if self._witness is None else self._witness.offset
-        self.untried = True
-        self.blocked = False
-        self.gone: tuple[int, int] | None = None
-        self.why = ""
-        self._came: int | None = None
-        self._short: float | None = None  # since when the stream ends too early
+    def __init__(self, next_offset: int, identity: StreamIdentity | None = None, is_verified: bool = False) -> None:
+        self._identity = None if is_verified else identity
+        self.next_offset = next_offset  # the offset to continue at
+        self.is_verified = is_verified
+        # Where the reader starts: at the remembered message, if any.
+        self.requested_offset = next_offset if self._identity is None else self._identity.offset
+        self.awaits_first_message = True
+        self.is_blocked = False  # messages must not be accepted, because they may belong to another stream
+        self.missing_range: tuple[int, int] | None = None  # the first and the last missing offset
+        self.reason = ""  # why it seems to be another stream
+        self._first_offset: int | None = None  # of the first message that has arrived
+        self._short_since: float | None = None  # since when the stream ends too early
 
     @property
     def is_short(self) -> bool:
         """Whether the stream ended before our position at the last check."""
-        return self._short is not None and not self.sure
+        return self._short_since is not None and not self.is_verified
 
-    def came(self, first: Seen) -> bool:
+    def accept_first(self, first: SeenMessage) -> bool:
         """Check the first message, and return whether to accept it. Without a remembered message any is accepted,
         because offsets have gaps."""
-        self.untried = False
-        self._came = first.offset
-        if first.offset == self.asked_for:
-            self.sure = self._witness is None or first.witness() == self._witness
-        self.blocked = self._witness is not None and not self.sure
-        return not self.blocked
+        self.awaits_first_message = False
+        self._first_offset = first.offset
+        if first.offset == self.requested_offset:
+            self.is_verified = self._identity is None or first.identity() == self._identity
+        self.is_blocked = self._identity is not None and not self.is_verified
+        return not self.is_blocked
 
-    def look(self, first: int | None, end: int | None, now: float, patience: float, count: int = 0) -> Verdict:
-        """Check where the stream begins and ends (None: it is empty). `now` and `patience` are in seconds. `count`: the
-        number of entries that the leader has."""
+    def check_bounds(
+        self, first: int | None, end: int | None, now: float, timeout: float, count: int = 0
+    ) -> StreamVerdict:
+        """Compare the stream's bounds with our position, and return what they show.
+
+        - `first`, `end`: where the stream begins and ends. None: it is empty.
+        - `now`, `timeout`: in seconds. A stream that ends too early for `timeout` counts as another one.
+        - `count`: the number of entries that the leader has.
+        """
         if first is None or end is None:
-            self.sure = self.sure or self.next == 0
-        elif not self.sure:
-            asked_for = self.asked_for
-            if end < self.next if self._witness is None else end <= asked_for:
-                if first + count >= self.next:  # only this replica is short
-                    self._short = now
-                return self._look_at_the_end(end, now, patience)
-            self._short = None
-            if self._witness is None:
-                self._look_for_a_gap(first)
-            elif self.blocked and first > asked_for:
+            self.is_verified = self.is_verified or self.next_offset == 0
+        elif not self.is_verified:
+            requested_offset = self.requested_offset
+            # The stream ends before our position, or does not reach the remembered message.
+            if end < self.next_offset if self._identity is None else end <= requested_offset:
+                if first + count >= self.next_offset:  # only this replica is short
+                    self._short_since = now
+                return self._judge_short_stream(end, now, timeout)
+            self._short_since = None
+            if self._identity is None:
+                self._check_for_gap(first)
+            elif self.is_blocked and first > requested_offset:
                 return "no telling"
-            elif self.blocked:
-                self.why = f"offset {asked_for} is not the message that was read there"
+            elif self.is_blocked:
+                self.reason = f"offset {requested_offset} is not the message that was read there"
                 return "another"
-        return "well" if self.sure else "open"
+        return "well" if self.is_verified else "open"
 
-    def _look_at_the_end(self, end: int, now: float, patience: float) -> Verdict:
-        self.why = f"it ends at {end}, before {self.next}"
-        self._short = now if self._short is None else self._short
-        return "another" if now - self._short >= patience else "open"
+    def _judge_short_stream(self, end: int, now: float, timeout: float) -> StreamVerdict:
+        self.reason = f"it ends at {end}, before {self.next_offset}"
+        self._short_since = now if self._short_since is None else self._short_since
+        return "another" if now - self._short_since >= timeout else "open"
 
-    def _look_for_a_gap(self, first: int) -> None:
-        """Missing messages lie before the one that has arrived, whatever the stream contains by now."""
-        if first > self.next and self._came is not None:
-            self.gone = self.next, self._came - 1
-        self.sure = first <= self.next or self._came is not None
+    def _check_for_gap(self, first: int) -> None:
+        """Set `missing_range` if the stream begins after our position.
+
+        The missing messages lie before the one that has arrived, whatever the stream contains by now.
+        """
+        if first > self.next_offset and self._first_offset is not None:
+            self.missing_range = self.next_offset, self._first_offset - 1
+        self.is_verified = first <= self.next_offset or self._first_offset is not None

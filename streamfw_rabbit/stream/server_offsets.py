@@ -7,7 +7,7 @@ Theory of operation
 
     The protocol does not confirm a store. But a query on the same connection is answered in order by the same server
     process, so what it returns has been stored. On a closed connection, a store does nothing and the query gets no
-    answer.
+    reply.
 
     The server knows no owner of an offset. So before each store we check whether the existing value is ours. If not,
     another process has read on. Between the check and the store, only the reader's lock keeps others away. The worst
@@ -40,18 +40,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("streamfw.rabbit")
 
 _T = TypeVar("_T")
-_PLAIN = "rabbitmq-stream"
-_TLS = "rabbitmq-stream+tls"
-_PORTS: Final = {_PLAIN: 5552, _TLS: 5551}
-_FRAME: Final = 1024 * 1024
-_HEARTBEAT: Final = 15
-_LONGEST: Final = 255  # bytes of a consumer's name
-_WRAP: Final = 2**64
+_PLAIN_SCHEME = "rabbitmq-stream"
+_TLS_SCHEME = "rabbitmq-stream+tls"
+_PORTS: Final = {_PLAIN_SCHEME: 5552, _TLS_SCHEME: 5551}
+_MAX_FRAME_BYTES: Final = 1024 * 1024
+_HEARTBEAT_SECONDS: Final = 15
+_MAX_NAME_BYTES: Final = 255  # of a consumer's name
+_OFFSET_MODULUS: Final = 2**64  # the protocol's offsets are unsigned
 
 
 class ServerOffsets(OffsetStore):
-    """Stores offsets in the stream itself, for a consumer with the group's name. Needs ``pip install
-    streamfw[rabbit-stream]`` and the server's stream plugin.
+    """Stores offsets in the stream itself, for a consumer with the group's name. Needs
+    ``pip install streamfw[rabbit-stream]`` and the server's stream plugin.
 
     The server forgets an offset when it deletes its message (`Stream.max_age`, `Stream.max_length_bytes`). The group
     then starts at `Stream.offset`, which should be ``first``. The offsets are deleted with the stream, so a recreated
@@ -60,7 +60,7 @@ class ServerOffsets(OffsetStore):
     - `url`: ``rabbitmq-stream://user:password@host:port`` (port 5552), or ``rabbitmq-stream+tls://`` (port 5551).
     - `password`, `password_file`: instead of the password in the URL, as for `RabbitBroker`. Read for each connection.
     - `ca`: PEM file of the certificates to trust (default: the system's).
-    - `timeout`: seconds to wait for an answer.
+    - `timeout`: seconds to wait for a reply.
 
     Raises `ValueError` for an invalid URL.
     """
@@ -89,141 +89,152 @@ class ServerOffsets(OffsetStore):
             raise ValueError("ServerOffsets: rabbitmq-stream://user:password@host:port is needed")
         self.host = parts.hostname
         self.port = port or _PORTS[parts.scheme]
-        self.tls = parts.scheme == _TLS
+        self.tls = parts.scheme == _TLS_SCHEME
         self.username = unquote(parts.username)
         self.vhost = unquote(parts.path[1:]) if len(parts.path) > 1 else None
         if parts.query:
             log.warning("ServerOffsets: the options behind '?' in its URL have no effect; give them as arguments")
         if ca is not None and not self.tls:
-            log.warning("ServerOffsets: ca= has no effect, and nothing is encrypted; write %s:// in its URL", _TLS)
+            log.warning(
+                "ServerOffsets: ca= has no effect, and nothing is encrypted; write %s:// in its URL", _TLS_SCHEME
+            )
 
     def open(self, place: Place) -> Bookmark:
         """See `OffsetStore.open`."""
-        return _InStream(self, place)
+        return _ServerBookmark(self, place)
 
     def __repr__(self) -> str:
         return f"ServerOffsets({redact(self.url)!r})"
 
 
-class _InStream(Bookmark):
+class _ServerBookmark(Bookmark):
+    """The `Bookmark` of one group, stored in the stream itself. It has a connection of its own."""
+
     def __init__(self, offsets: ServerOffsets, place: Place) -> None:
-        self._offsets = offsets
+        self._store = offsets
         self._place = place
         self._client: Client | None = None
-        self._lost: asyncio.Future[None] | None = None  # resolves when the client's connection ends
-        self._ours: set[int | None] = set()  # values that may be ours; several if it is unknown which ones have arrived
-        self._closed = False
-        self._worked = False
+        self._connection_lost: asyncio.Future[None] | None = None  # resolves when the client's connection ends
+        # Values that may be ours; several if it is unknown which ones have arrived.
+        self._own_values: set[int | None] = set()
+        self._is_closed = False
+        self._has_worked = False  # a request has succeeded, so a refusal is only an outage
 
     async def take(self) -> int | None:
-        found = await self._do(self._queried())
-        self._ours = {found}
-        return None if found is None else (found + 1) % _WRAP
+        stored = await self._run_request(self._query())
+        self._own_values = {stored}
+        return None if stored is None else (stored + 1) % _OFFSET_MODULUS
 
     async def is_ours(self) -> bool:
-        return await self._do(self._queried()) in self._ours
+        return await self._run_request(self._query()) in self._own_values
 
     async def store(self, offset: int) -> bool:
         if not await self.is_ours():
             return False
-        done = (offset - 1) % _WRAP
-        self._ours.add(done)
-        found = await self._do(self._stored(done))
-        if found != done:
+        last_finished = (offset - 1) % _OFFSET_MODULUS
+        self._own_values.add(last_finished)
+        stored = await self._run_request(self._store_and_query(last_finished))
+        if stored != last_finished:
             raise BrokerUnavailable(
-                f"{self._offsets!r}: {offset - 1} was stored for {self._place.group!r} in {self._place.stream!r}, and "
-                f"{found} is there: does somebody else store under this name?"
+                f"{self._store!r}: {offset - 1} was stored for {self._place.group!r} in {self._place.stream!r}, and "
+                f"{stored} is there: does somebody else store under this name?"
             )
-        self._ours = {done}
+        self._own_values = {last_finished}
         return True
 
-    async def _stored(self, done: int) -> int | None:
-        client = await self._connected()
-        await client.store_offset(self._place.stream, self._place.group, done)
-        return await self._queried()
+    async def _store_and_query(self, last_finished: int) -> int | None:
+        client = await self._get_client()
+        await client.store_offset(self._place.stream, self._place.group, last_finished)
+        return await self._query()
 
-    async def _queried(self) -> int | None:
-        client = await self._connected()
+    async def _query(self) -> int | None:
+        """Return the stored value, which is the offset of the last finished message, or None."""
+        client = await self._get_client()
         try:
             return await client.query_offset(self._place.stream, self._place.group)
-        except _driver().OffsetNotFound:
+        except _import_rstream().OffsetNotFound:
             return None
 
-    async def _do(self, work: Coroutine[object, None, _T]) -> _T:
-        """Wait for an answer. After a timeout the connection is not used again. Raises a `BrokerError`."""
+    async def _run_request(self, request: Coroutine[object, None, _T]) -> _T:
+        """Run a request, and return its result.
+
+        After a timeout the connection is not used again. Raises a `BrokerError`.
+        """
         lost = asyncio.get_running_loop().create_future()
-        self._lost = lost
-        whole = asyncio.create_task(work, name="streamfw asking for an offset")
+        self._connection_lost = lost
+        task = asyncio.create_task(request, name="streamfw asking for an offset")
         try:
-            waiting = {whole, lost}
-            await asyncio.wait(waiting, timeout=self._offsets.timeout, return_when=asyncio.FIRST_COMPLETED)
-            if not whole.done() and lost.done():
-                raise BrokerUnavailable(f"{self._offsets!r}: the connection was lost")
-            if not whole.done():
-                raise BrokerUnavailable(f"{self._offsets!r}: no answer for {self._offsets.timeout:g} s")
-            answer = whole.result()
-            self._worked = True
-            return answer
+            awaited = {task, lost}
+            await asyncio.wait(awaited, timeout=self._store.timeout, return_when=asyncio.FIRST_COMPLETED)
+            if not task.done() and lost.done():
+                raise BrokerUnavailable(f"{self._store!r}: the connection was lost")
+            if not task.done():
+                raise BrokerUnavailable(f"{self._store!r}: no answer for {self._store.timeout:g} s")
+            result = task.result()
+            self._has_worked = True
+            return result
         except BaseException as error:
-            await ended((whole,))
-            await self._drop()
+            await ended((task,))
+            await self._close_client()
             if isinstance(error, BrokerError) or not isinstance(error, Exception):
                 raise
-            raise self._translated(error) from error
+            raise self._translate_error(error) from error
 
-    async def _connected(self) -> Client:
-        if self._closed:
+    async def _get_client(self) -> Client:
+        if self._is_closed:
             raise BrokerClosed("this bookmark was closed")
         if self._client is not None and not self._client.is_connection_alive():
-            await self._drop()
+            await self._close_client()
         if self._client is None:
-            self._check()
-            password = await self._offsets.secret.read()
-            client = self._made()
+            self._check_options()
+            password = await self._store.secret.read()
+            client = self._new_client()
             self._client = client
             await client.start()
-            offsets = self._offsets
+            offsets = self._store
             await client.authenticate(self._place.vhost, offsets.username, password)
         return self._client
 
-    def _check(self) -> None:
-        offsets = self._offsets
+    def _check_options(self) -> None:
+        offsets = self._store
         place = self._place
-        if len(place.group.encode()) > _LONGEST:
-            raise BrokerRefused(f"{offsets!r}: group {place.group[:40]!r}..: at most {_LONGEST} bytes are needed")
+        if len(place.group.encode()) > _MAX_NAME_BYTES:
+            raise BrokerRefused(
+                f"{offsets!r}: group {place.group[:40]!r}..: at most {_MAX_NAME_BYTES} bytes are needed"
+            )
         if offsets.vhost not in (None, place.vhost):
             raise BrokerRefused(f"{offsets!r}: the vhost of the stream is {place.vhost!r}")
 
-    def _made(self) -> Client:
-        offsets = self._offsets
+    def _new_client(self) -> Client:
+        offsets = self._store
         client: Client
 
-        def closed(_: object) -> None:
-            if self._client is client and self._lost is not None and not self._lost.done():
-                self._lost.set_result(None)
+        def on_closed(_: object) -> None:
+            if self._client is client and self._connection_lost is not None and not self._connection_lost.done():
+                self._connection_lost.set_result(None)
 
-        client = _driver().client.Client(
+        client = _import_rstream().client.Client(
             offsets.host,
             offsets.port,
             ssl_context=ssl.create_default_context(cafile=offsets.ca) if offsets.tls else None,
-            frame_max=_FRAME,
-            heartbeat=_HEARTBEAT,
+            frame_max=_MAX_FRAME_BYTES,
+            heartbeat=_HEARTBEAT_SECONDS,
             connection_name="streamfw stream offsets",
-            connection_closed_handler=closed,
+            connection_closed_handler=on_closed,
         )
         client.add_stream(self._place.stream)  # otherwise no callback is called
         return cast("Client", client)
 
-    def _translated(self, error: Exception) -> BrokerError:
-        text = f"{self._offsets!r}: {type(error).__name__}: {error}".rstrip(": ")
-        if self._worked:  # a secret is being changed, or a token has expired
+    def _translate_error(self, error: Exception) -> BrokerError:
+        text = f"{self._store!r}: {type(error).__name__}: {error}".rstrip(": ")
+        if self._has_worked:  # a secret is being changed, or a token has expired
             return BrokerUnavailable(text)
         # Wrong credentials, a missing vhost or a missing permission do not go away. A missing stream may be created.
-        if getattr(error, "code", None) in _REFUSED or isinstance(error, ssl.SSLCertVerificationError):
+        if getattr(error, "code", None) in _REFUSAL_CODES or isinstance(error, ssl.SSLCertVerificationError):
             return BrokerRefused(text)
         return BrokerUnavailable(text)
 
-    async def _drop(self) -> None:
+    async def _close_client(self) -> None:
         client = self._client
         self._client = None
         if client is None:
@@ -233,18 +244,18 @@ class _InStream(Bookmark):
             try:
                 await close()
             except Exception as error:  # the connection was lost, or not made yet
-                log.debug("%r: closing: %r", self._offsets, error)
+                log.debug("%r: closing: %r", self._store, error)
 
     async def close(self) -> None:
-        self._closed = True
-        await self._drop()
+        self._is_closed = True
+        await self._close_client()
 
 
-_REFUSED: Final = frozenset({8, 9, 11, 12, 16})
+_REFUSAL_CODES: Final = frozenset({8, 9, 11, 12, 16})
 """Error codes of the protocol: authentication, the loopback rule, the vhost, and a permission."""
 
 
-def _driver() -> Any:
+def _import_rstream() -> Any:
     try:
         import rstream.client
     except ImportError as error:

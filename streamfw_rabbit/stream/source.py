@@ -5,8 +5,9 @@
 Taking a message from the reader and marking its offset as open happen without a suspension in between. So a message is
 either open, or will be read again. `membership` decides which process reads, and where it starts.
 
-A stream does not tell which messages were delivered before. So a note says that a process reads, and is removed when it
-closes. If the next one finds any note, the messages up to the stream's end count as returned; see `Recovery`.
+A stream does not show which messages were delivered before. So a record in the attempt log says that a process reads,
+and is removed when it closes. If the next process finds any record, the messages up to the stream's end count as
+returned; see `Recovery`.
 """
 
 from __future__ import annotations
@@ -33,35 +34,37 @@ from streamfw.errors import (
 from streamfw.outcome import ACK, Ack, Drop
 from streamfw_rabbit.amqp.channel import RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.consume.notebook import Note, Notebook
+from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
 from streamfw_rabbit.consume.recovery import Recovery
-from streamfw_rabbit.consume.standstill import Standstill
+from streamfw_rabbit.consume.standstill import StallGuard
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import group_queue, queue_ladder
-from streamfw_rabbit.topology.upkeep import Routes, Upkeep
+from streamfw_rabbit.topology.upkeep import RouteMonitor, RouteRestorer
 
 from .membership import GroupMembership
 from .stream import (
-    OPEN_LIMIT,
-    WINDOW_LIMIT,
-    Reading,
+    MAX_OPEN_MESSAGES,
+    MAX_WINDOW_MESSAGES,
+    ReadSession,
     Stream,
     StreamDelivery,
-    has_notes,
-    maker_of,
+    has_attempt_log,
     start_of,
+    stream_delivery_factory,
     stream_plan,
 )
 
 log = logging.getLogger("streamfw.rabbit")
 
-STORE_AFTER: Final = 5000  # settled messages
-_AGAIN: Final = 0.05  # seconds until a failed store is repeated while `flush` waits
-_CLOSE: Final = 2.0
-_READS: Final = "reads"  # the note of a process that has not closed
-_AHEAD: Final = 1000  # messages that may wait for `Recovery`
-_FULL: Final = f"a stream is read at most {OPEN_LIMIT} open and {WINDOW_LIMIT} finished messages beyond its position"
+STORE_AFTER_MESSAGES: Final = 5000  # so many settlements make it store the offset at once
+_FLUSH_RETRY_SECONDS: Final = 0.05  # until a failed store is repeated while `flush` waits
+_STORE_TIMEOUT_SECONDS: Final = 2.0  # for storing the position at a close, or before a suspect starts
+_READER_RECORD: Final = "reads"  # the name of the record that a process has until it closes
+_MAX_RECOVERY_QUEUE: Final = 1000  # messages that may wait for `Recovery`
+_FULL_REASON: Final = (
+    f"a stream is read at most {MAX_OPEN_MESSAGES} open and {MAX_WINDOW_MESSAGES} finished messages beyond its position"
+)
 
 
 class StreamSource(Source):
@@ -73,54 +76,57 @@ class StreamSource(Source):
         stream: Stream,
         settings: Settings,
         consuming: ConnectionSupervisor,
-        publishing: RabbitPublisher,
-        upkeep: Upkeep,
+        publisher: RabbitPublisher,
+        route_monitor: RouteMonitor,
     ) -> None:
         self._subscription = subscription
         self._settings = settings
         self._consuming = consuming
-        self._make = maker_of(subscription, stream)
+        self._make_delivery = stream_delivery_factory(subscription, stream)
         self._wake = Signal()
-        self._readership = GroupMembership(subscription, stream, settings, consuming, self._wake)
+        self._membership = GroupMembership(subscription, stream, settings, consuming, self._wake)
         plan = stream_plan(subscription, stream, settings)
-        self._upkeep = upkeep
-        self._routes = Routes(consuming, plan, self._arrivals)
-        self._recovery: Recovery | None = None
-        if has_notes(subscription, stream, settings):
-            notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
-            self._recovery = Recovery(subscription, notebook, worn=None, exclusive=True, commit=self.commit_finished)
-            self._readership.on_over = self._recovery.drop
-        self._standstill = Standstill(subscription, settings, consuming, self._resume, supervisor_of(self))
-        self._recovered: Reading | None = None  # the reading whose notes were looked for
-        self._returned_below = 0  # an offset
-        self._chores = supervisor_of(self).child()
-        self._settled = 0  # messages settled since the last store
-        self._full = False
-        self._stopped = False
-        self._closed = False
-        self._failure: BrokerError | None = None
-        self.late = 0
+        self._route_monitor = route_monitor
+        self._route_restorer = RouteRestorer(consuming, plan, self._arrival_marker)
+        self._recovery: Recovery | None = None  # None without an attempt log
+        if has_attempt_log(subscription, stream, settings):
+            attempt_log = AttemptLog(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publisher)
+            self._recovery = Recovery(
+                subscription, attempt_log, near_limit_count=None, is_exclusive=True, commit=self.commit_finished
+            )
+            self._membership.on_reading_ended = self._recovery.forget_all
+        self._stall_guard = StallGuard(subscription, settings, consuming, self._resume_pump, supervisor_of(self))
+        self._recovered_reading: ReadSession | None = None  # the one for which the attempt log was read
+        self._returned_below = 0  # messages before this offset count as returned
+        self._background_tasks = supervisor_of(self).child()
+        self._settled_since_store = 0  # counts towards `STORE_AFTER_MESSAGES`
+        self._is_full = False  # `ReadSession.is_full`, as it was last reported to the pump
+        self._is_stopped = False  # `stop` was called
+        self._is_closed = False  # `close` was called
+        self._failure: BrokerError | None = None  # of a background task; `fetch` raises it
+        self.stale_settlements = 0  # how many came too late, or twice
 
     async def open(self) -> None:
         """Open the source for the first time. The server must be reachable. Raises a `BrokerError`."""
-        await self._readership.begin(await self._consuming.connected(self._settings.connect_timeout))
-        self._chores.spawn("reading a stream", self._run(self._readership.keep_reading))
-        self._chores.spawn("storing the position", self._run(self._readership.keep_storing))
-        self._standstill.start()
-        self._upkeep.add(self._routes)
+        await self._membership.start_reading(await self._consuming.connected(self._settings.connect_timeout))
+        self._background_tasks.spawn("reading a stream", self._run_in_background(self._membership.keep_reading))
+        self._background_tasks.spawn("storing the position", self._run_in_background(self._membership.keep_storing))
+        self._stall_guard.start()
+        self._route_monitor.add(self._route_restorer)
 
-    def _resume(self) -> None:
-        if not self._stopped:
-            self._readership.resume()
+    def _resume_pump(self) -> None:
+        if not self._is_stopped:
+            self._membership.resume_pump()
 
-    def _arrivals(self) -> Hashable | None:
-        reading = self._readership.reading
-        if reading is None or self._readership.reader is None or self._stopped:
+    def _arrival_marker(self) -> Hashable | None:
+        """Return a value that changes whenever a message is read, or None while this process does not read."""
+        reading = self._membership.reading
+        if reading is None or self._membership.reader is None or self._is_stopped:
             return None
-        return reading.mark.end
+        return reading.watermark.end
 
-    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Let `fetch` raise the error that ends the work."""
+    async def _run_in_background(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run a background loop, and let `fetch` raise the error that ends it."""
         try:
             await work()
         except BrokerError as error:
@@ -137,225 +143,231 @@ class StreamSource(Source):
         self._require_open()
 
     def _require_open(self) -> None:
-        if self._closed:
+        if self._is_closed:
             raise BrokerClosed("this subscription to RabbitMQ was closed")
 
-    # -- fetch
+    # Fetching
 
     @property
     def closed(self) -> bool:
         """Whether `close` was called."""
-        return self._closed
+        return self._is_closed
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`."""
-        while not self._stopped:
+        while not self._is_stopped:
             if self._failure is not None:
                 raise self._failure
             recovery = self._recovery
-            reading = self._readership.reading
-            if recovery is not None and reading is not None and self._readership.reader is not None:
-                if reading is not self._recovered:
+            reading = self._membership.reading
+            if recovery is not None and reading is not None and self._membership.reader is not None:
+                if reading is not self._recovered_reading:
                     await self._take_over(recovery, reading)
                     continue
-                if recovery.queue or reading.mark.end < self._returned_below:
-                    if recovered := await self._recover(recovery, limit, max_bytes):
+                if recovery.queue or reading.watermark.end < self._returned_below:
+                    if recovered := await self._pass_through_recovery(recovery, limit, max_bytes):
                         return recovered
                     if recovered is None:
                         await self._wake.wait()
                     continue
-            if found := self._take(limit, max_bytes):
-                return found
+            if deliveries := self._take_arrived(limit, max_bytes):
+                return deliveries
             await self._wake.wait()
         self._require_open()
         return ()
 
-    async def _take_over(self, recovery: Recovery, reading: Reading) -> None:
+    async def _take_over(self, recovery: Recovery, reading: ReadSession) -> None:
         """Find out which messages an earlier process may have had."""
         self._returned_below = 0
-        if await recovery.notebook.read():
-            self._returned_below = reading.mark.end + OPEN_LIMIT + WINDOW_LIMIT
+        if await recovery.attempt_log.read():
+            self._returned_below = reading.watermark.end + MAX_OPEN_MESSAGES + MAX_WINDOW_MESSAGES
             with suppress(BrokerError):
-                self._returned_below = min(self._returned_below, await self._readership.resolve("next"))
-        self._recovered = reading
-        recovery.notebook.put(_READS, Note(1, pause=math.inf))
-        await recovery.notebook.store()
+                self._returned_below = min(self._returned_below, await self._membership.resolve_start("next"))
+        self._recovered_reading = reading
+        recovery.attempt_log.put(_READER_RECORD, AttemptRecord(1, pause=math.inf))
+        await recovery.attempt_log.flush()
 
-    async def _recover(self, recovery: Recovery, limit: int, max_bytes: int) -> Sequence[Delivery] | None:
+    async def _pass_through_recovery(self, recovery: Recovery, limit: int, max_bytes: int) -> Sequence[Delivery] | None:
         """Return the next messages that may be delivered. None: there are none to decide about."""
-        if len(recovery.queue) < _AHEAD:
-            recovery.add(self._take(_AHEAD, max_bytes), self._is_returned)
+        if len(recovery.queue) < _MAX_RECOVERY_QUEUE:
+            recovery.add(self._take_arrived(_MAX_RECOVERY_QUEUE, max_bytes), self._is_returned)
         if recovery.unread:
-            await recovery.read()
+            await recovery.read_records()
             return ()
         return await recovery.take(limit) if recovery.queue else None
 
     def _is_returned(self, delivery: Delivery) -> bool:
         return isinstance(delivery, StreamDelivery) and delivery.offset < self._returned_below
 
-    def _take(self, limit: int, max_bytes: int) -> list[StreamDelivery]:
-        readership = self._readership
-        reader = readership.reader
-        reading = readership.reading
-        found: list[StreamDelivery] = []
-        if reader is None or reading is None or readership.entry.blocked:
-            return found
-        if reading.full != self._full:
-            self._full = reading.full
-            self._subscription.pump.crowded(_FULL if self._full else None)
-        while not found and not self._full and (some := reader.take(limit, max_bytes)):
-            if readership.entry.untried and not self._is_the_same(some, reading):
-                return found
-            mark = reading.mark
-            make = self._make
-            for raw in some:
-                delivery = make(raw, reading, mark.end)
-                if delivery.offset >= mark.end:  # below the position: the message was read before
-                    mark.hold(delivery.offset)
-                    found.append(delivery)
-        if found:
-            reading.trail.saw(found[-1].seen())
-        return found
+    def _take_arrived(self, limit: int, max_bytes: int) -> list[StreamDelivery]:
+        """Return messages that the reader has, without waiting, and mark their offsets as open."""
+        membership = self._membership
+        reader = membership.reader
+        reading = membership.reading
+        deliveries: list[StreamDelivery] = []
+        if reader is None or reading is None or membership.resume_point.is_blocked:
+            return deliveries
+        if reading.is_full != self._is_full:
+            self._is_full = reading.is_full
+            self._subscription.pump.crowded(_FULL_REASON if self._is_full else None)
+        while not deliveries and not self._is_full and (raw_messages := reader.take(limit, max_bytes)):
+            if membership.resume_point.awaits_first_message and not self._is_same_stream(raw_messages, reading):
+                return deliveries
+            watermark = reading.watermark
+            make = self._make_delivery
+            for raw in raw_messages:
+                delivery = make(raw, reading, watermark.end)
+                if delivery.offset >= watermark.end:  # below the position: the message was read before
+                    watermark.hold(delivery.offset)
+                    deliveries.append(delivery)
+        if deliveries:
+            reading.identity_tracker.record_message(deliveries[-1].as_seen())
+        return deliveries
 
-    def _is_the_same(self, some: Sequence[RawDelivery], reading: Reading) -> bool:
+    def _is_same_stream(self, raw_messages: Sequence[RawDelivery], reading: ReadSession) -> bool:
         """Return whether the first messages of a reader belong to the expected stream. If not, or if that is unknown,
         none are taken, and they come again."""
-        at = self._readership.entry.asked_for
-        for raw in some:
-            delivery = self._make(raw, reading, at)
-            if delivery.offset >= at:  # an earlier message of the same chunk
-                return self._readership.came(delivery)
+        requested_offset = self._membership.resume_point.requested_offset
+        for raw in raw_messages:
+            delivery = self._make_delivery(raw, reading, requested_offset)
+            if delivery.offset >= requested_offset:  # skips earlier messages of the same chunk
+                return self._membership.accept_first(delivery)
         return True
 
-    # -- settling
+    # Settling
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`. A settlement is durable when the offset is stored."""
         self._require_open()
-        offsets: dict[Reading, list[int]] = {}
+        offsets_by_reading: dict[ReadSession, list[int]] = {}
         for settlement in settlements:
             if settlement.outcome is not ACK and not isinstance(settlement.outcome, Ack | Drop):
                 raise Unsupported(f"{self._subscription!r}: a stream cannot settle with {settlement.outcome!r}")
             delivery: StreamDelivery = settlement.delivery  # type: ignore[assignment]
-            offsets.setdefault(delivery.reading, []).append(delivery.offset)
+            offsets_by_reading.setdefault(delivery.reading, []).append(delivery.offset)
         errors: list[SettleError] = []
-        for reading, some in offsets.items():
-            if wrong := reading.mark.resolve_all(some) if reading.live else some:
-                errors += self._not_ours(settlements, reading, wrong)
-        self._settled += len(settlements)
-        if self._settled >= STORE_AFTER:
-            self._settled = 0
-            self._readership.tick.set()
-        if self._full:
+        for reading, offsets in offsets_by_reading.items():
+            if not_open := reading.watermark.resolve_all(offsets) if reading.is_live else offsets:
+                errors += self._stale_errors(settlements, reading, not_open)
+        self._settled_since_store += len(settlements)
+        if self._settled_since_store >= STORE_AFTER_MESSAGES:
+            self._settled_since_store = 0
+            self._membership.store_now.set()
+        if self._is_full:
             self._wake.set()
-        if self._recovery is not None and self._recovery.noted:
-            self._recovery.settled(settlement.delivery for settlement in settlements)
+        if self._recovery is not None and self._recovery.recorded:
+            self._recovery.record_settled(settlement.delivery for settlement in settlements)
         return errors
 
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`."""
         assert isinstance(delivery, StreamDelivery)
-        if self._recovery is not None and delivery.reading.live:
-            self._recovery.retried(delivery)
+        if self._recovery is not None and delivery.reading.is_live:
+            self._recovery.record_retry(delivery)
 
     async def commit_finished(self) -> None:
         """See `Source.commit_finished`."""
         with suppress(BrokerClosed):
-            await self.flush(asyncio.get_running_loop().time() + _CLOSE)
+            await self.flush(asyncio.get_running_loop().time() + _STORE_TIMEOUT_SECONDS)
 
-    def _not_ours(
-        self, settlements: Sequence[Settlement], reading: Reading, offsets: Sequence[int]
+    def _stale_errors(
+        self, settlements: Sequence[Settlement], reading: ReadSession, offsets: Sequence[int]
     ) -> list[SettleError]:
-        self.late += len(offsets)
-        found = {
-            d.offset: d for s in settlements if isinstance(d := s.delivery, StreamDelivery) and d.reading is reading
+        """Return an error for each of `offsets`, which were settled before, or belong to a `ReadSession` that
+        is over.
+        """
+        self.stale_settlements += len(offsets)
+        by_offset = {
+            delivery.offset: delivery
+            for settlement in settlements
+            if isinstance(delivery := settlement.delivery, StreamDelivery) and delivery.reading is reading
         }
-        if reading.live:
-            return [StaleDelivery(found[offset], "settled already") for offset in offsets]
-        told = "it is not this process's any more"
-        return [PartitionRevoked(found[offset], f"offset {offset}: {told}") for offset in offsets]
+        if reading.is_live:
+            return [StaleDelivery(by_offset[offset], "settled already") for offset in offsets]
+        reason = "it is not this process's any more"
+        return [PartitionRevoked(by_offset[offset], f"offset {offset}: {reason}") for offset in offsets]
 
-    # -- seek
+    # Seeking
 
     async def seek(self, to: Position) -> None:
         """See `Source.seek`. A stream has only partition 0. A missing offset becomes the nearest one. A time starts at
         its chunk, so slightly earlier."""
         self._require_open()
         start = start_of(to)
-        await self._readership.move(await self._readership.resolve(start))
-        self._recovered = self._readership.reading
+        await self._membership.move(await self._membership.resolve_start(start))
+        self._recovered_reading = self._membership.reading
         self._returned_below = 0
 
-    # -- closing
+    # Closing
 
     async def flush(self, deadline: float) -> None:
         """See `Source.flush`."""
         self._require_open()
         loop = asyncio.get_running_loop()
-        while (left := deadline - loop.time()) > 0:
-            storing = supervisor_of(self).call("flushing the position", self._store())
-            await asyncio.wait({storing}, timeout=left)
+        while (remaining := deadline - loop.time()) > 0:
+            storing = supervisor_of(self).call("flushing the position", self._try_store())
+            await asyncio.wait({storing}, timeout=remaining)
             if storing.done() and storing.result():
                 return
-            await asyncio.sleep(min(_AGAIN, left))
+            await asyncio.sleep(min(_FLUSH_RETRY_SECONDS, remaining))
 
-    async def _store(self) -> bool:
-        """Return whether there is nothing more to wait for."""
+    async def _try_store(self) -> bool:
+        """Store the position. Return True if that worked, or if trying again is useless."""
         try:
-            return await self._readership.store()
+            return await self._membership.store_position()
         except BrokerError:  # a permanent error, which `keep_storing` has reported
             return True
 
     async def stop(self) -> None:
         """See `Source.stop`. Messages that were not taken from the reader stay unread."""
-        self._stopped = True
+        self._is_stopped = True
         self._wake.set()
         if self._recovery is not None:
             self._recovery.interrupt()
 
     async def close(self) -> None:
         """See `Source.close`. Another process can take over at once."""
-        if self._closed:
+        if self._is_closed:
             return
         await self.stop()
-        self._closed = True
-        await self._chores.close()
-        await self._standstill.close()
-        await self._upkeep.remove(self._routes)
+        self._is_closed = True
+        await self._background_tasks.close()
+        await self._stall_guard.close()
+        await self._route_monitor.remove(self._route_restorer)
         if self._recovery is not None:
-            if self._recovered is not None and self._recovered.live:
-                self._recovery.notebook.remove(_READS)
-            await self._recovery.close()  # first, because the next process reads the notes when it gets the lock
-        await self._readership.close(_CLOSE)
+            if self._recovered_reading is not None and self._recovered_reading.is_live:
+                self._recovery.attempt_log.remove(_READER_RECORD)
+            await self._recovery.close()  # first, because the next process reads the attempt log when it gets the lock
+        await self._membership.close(_STORE_TIMEOUT_SECONDS)
 
     def health(self) -> Health:
         """See `Source.health`."""
-        if self._closed:
+        if self._is_closed:
             return Health(False, "closed")
         if self._failure is not None:
             return Health.of_error(self._failure)
-        if self._routes.problem is not None and self._readership.reader is not None:
-            return Health(False, self._routes.problem, "blocked")
-        return self._readership.health()
+        if self._route_restorer.problem is not None and self._membership.reader is not None:
+            return Health(False, self._route_restorer.problem, "blocked")
+        return self._membership.health()
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`."""
-        readership = self._readership
+        membership = self._membership
         pump = self._subscription.pump
-        reader = readership.reader
-        reading = readership.reading
-        if reader is None or reading is None or reading.full or readership.entry.blocked:
+        reader = membership.reader
+        reading = membership.reading
+        if reader is None or reading is None or reading.is_full or membership.resume_point.is_blocked:
             return ()
-        if self._recovery is not None and self._recovery.queue:  # they begin one after another
+        if self._recovery is not None and self._recovery.queue:  # they start one after another
             return () if pump.at_work() or pump.held[0] else [id(self._recovery.queue[0])]
-        position = reading.mark.end
-        return [position] if reader.waiting or position < await readership.current_end() else []
+        position = reading.watermark.end
+        return [position] if reader.buffered_count or position < await membership.current_end() else []
 
     def gauges(self) -> Mapping[str, float]:
         """See `Source.gauges`. Without a reader here, there are none."""
-        reader = self._readership.reader
-        reading = self._readership.reading
+        reader = self._membership.reader
+        reading = self._membership.reading
         if reader is None or reading is None:
-            return {"lag": 0, "open": 0 if reading is None else reading.mark.open, "partitions": 0}
-        end = max(self._readership.end, reading.mark.end + reader.waiting)
-        return {"lag": end - reading.low, "open": reading.mark.open, "partitions": 1}
+            return {"lag": 0, "open": 0 if reading is None else reading.watermark.open, "partitions": 0}
+        end = max(self._membership.end_offset, reading.watermark.end + reader.buffered_count)
+        return {"lag": end - reading.last_position, "open": reading.watermark.open, "partitions": 1}

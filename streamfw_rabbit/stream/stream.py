@@ -14,26 +14,26 @@ from streamfw.brokerkit.watermark import Watermark
 from streamfw.contracts.store.offsets import OffsetStore
 from streamfw.message import EXPIRES, ORIGIN_OFFSET, REPLY_TO, Headers
 from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
-from streamfw_rabbit.amqp.message_headers import key_of, malformed, with_expiration
+from streamfw_rabbit.amqp.message_headers import add_expiration_header, key_of, malformed_headers
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.settings import Declare, Settings
-from streamfw_rabbit.topology.declarations import Plan, group_queue, retries
+from streamfw_rabbit.topology.declarations import TopologyPlan, can_use_retry_queues, group_queue
 from streamfw_rabbit.topology.exchange import Exchange
-from streamfw_rabbit.topology.queue import QUEUE_NAME, KeyFrom, RabbitQueue, name_mistake, type_mistakes
+from streamfw_rabbit.topology.queue import MAX_QUEUE_NAME_LENGTH, KeyFrom, RabbitQueue, name_mistake, type_mistakes
 from streamfw_rabbit.topology.server_versions import argument_mistakes
 
-from .identity import Seen, StreamIdentity, Trail
+from .identity import IdentityTracker, SeenMessage, StreamIdentity
 
-OFFSET: Final = "x-stream-offset"
+STREAM_OFFSET: Final = "x-stream-offset"
 """Header with a message's offset, and the consumer's argument that says where to start."""
 LOCK_TAG: Final = "reader"
 """The consumer that holds the group's lock. Its messages do not belong to the stream."""
-OPEN_LIMIT: Final = 10_000
-WINDOW_LIMIT: Final = 50_000
-_PARTITION: Final = 0  # streams are durable
-_NOWHERE: Final = -1
-_AGE: Final = re.compile(r"[1-9][0-9]*[YMDhms]")
-_WORDS: Final = ("first", "last", "next")
+MAX_OPEN_MESSAGES: Final = 10_000
+MAX_WINDOW_MESSAGES: Final = 50_000  # limits how many messages a crash repeats
+_PARTITION: Final = 0  # a stream has only this one
+_NO_OFFSET: Final = -1  # of a message that is not from the stream
+_AGE_FORMAT: Final = re.compile(r"[1-9][0-9]*[YMDhms]")
+_NAMED_STARTS: Final = ("first", "last", "next")
 
 Start: TypeAlias = "Literal['first', 'last', 'next'] | datetime | int"
 
@@ -93,42 +93,42 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def queue_arguments(self) -> dict[str, FieldValue]:
         """Return the arguments for declaring the stream."""
-        found: dict[str, FieldValue] = {"x-queue-type": "stream"}
+        arguments: dict[str, FieldValue] = {"x-queue-type": "stream"}
         if self.max_age is not None:
-            found["x-max-age"] = self.max_age if isinstance(self.max_age, str) else f"{int(self.max_age)}s"
+            arguments["x-max-age"] = self.max_age if isinstance(self.max_age, str) else f"{int(self.max_age)}s"
         if self.max_length_bytes is not None:
-            found["x-max-length-bytes"] = self.max_length_bytes
-        return found | dict(self.arguments)
+            arguments["x-max-length-bytes"] = self.max_length_bytes
+        return arguments | dict(self.arguments)
 
     def mistakes(self, group: str) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found = [mistake.replace("RabbitQueue(", "Stream(") for mistake in self.queue().mistakes(False)]
-        if not found and (mistake := name_mistake(lock_name(self.name, group), QUEUE_NAME)) is not None:
-            found.append(f"Stream({self.name!r}) of group {group!r}: the queue that its reader holds: {mistake}")
-        if (wrong := start_mistake(self.offset)) is not None:
-            found.append(f"Stream(offset={self.offset!r}): {wrong}")
+        mistakes = [mistake.replace("RabbitQueue(", "Stream(") for mistake in self.queue().mistakes(False)]
+        if not mistakes and (mistake := name_mistake(lock_name(self.name, group), MAX_QUEUE_NAME_LENGTH)) is not None:
+            mistakes.append(f"Stream({self.name!r}) of group {group!r}: the queue that its reader holds: {mistake}")
+        if (offset_mistake := start_mistake(self.offset)) is not None:
+            mistakes.append(f"Stream(offset={self.offset!r}): {offset_mistake}")
         store: object = self.store
         if not isinstance(store, OffsetStore):
-            found.append(
+            mistakes.append(
                 f"Stream(store={store!r}): where the group's offset is kept has to be said: PostgresOffsets(dsn), "
                 "ServerOffsets(url), or MemoryOffsets() for tests"
             )
         if self.max_age is not None and not _is_age(self.max_age):
-            found.append(
+            mistakes.append(
                 f"Stream(max_age={self.max_age!r}): seconds (1 at least), or text as '12h' or '7D', are needed"
             )
         if self.max_length_bytes is not None and not _is_count(self.max_length_bytes):
-            found.append(f"Stream(max_length_bytes={self.max_length_bytes!r}): a number of at least 1 is needed")
-        if wrongly := list(type_mistakes(self, ["arguments"])):
-            return [*found, *wrongly]
-        found += (f"Stream(arguments=..): {told}" for told in argument_mistakes("stream", self.arguments))
-        for argument, option in _OPTIONS.items():
+            mistakes.append(f"Stream(max_length_bytes={self.max_length_bytes!r}): a number of at least 1 is needed")
+        if wrong_types := list(type_mistakes(self, ["arguments"])):
+            return [*mistakes, *wrong_types]
+        mistakes += (f"Stream(arguments=..): {text}" for text in argument_mistakes("stream", self.arguments))
+        for argument, option in _OPTION_BY_ARGUMENT.items():
             if argument in self.arguments:
-                found.append(f"Stream(arguments=..): {argument} is said by {option}")
-        return found
+                mistakes.append(f"Stream(arguments=..): {argument} is said by {option}")
+        return mistakes
 
 
-_OPTIONS: Final = {
+_OPTION_BY_ARGUMENT: Final = {
     "x-queue-type": "Stream itself",
     "x-max-age": "max_age=",
     "x-max-length-bytes": "max_length_bytes=",
@@ -141,13 +141,13 @@ def _is_count(value: object) -> bool:
 
 def _is_age(value: object) -> bool:
     if isinstance(value, str):
-        return _AGE.fullmatch(value) is not None
+        return _AGE_FORMAT.fullmatch(value) is not None
     return isinstance(value, int | float) and not isinstance(value, bool) and value >= 1
 
 
 def start_mistake(start: object) -> str | None:
     """Return what is wrong with a start position, or None."""
-    if start in _WORDS or (isinstance(start, int) and not isinstance(start, bool) and 0 <= start < 2**63):
+    if start in _NAMED_STARTS or (isinstance(start, int) and not isinstance(start, bool) and 0 <= start < 2**63):
         return None
     if isinstance(start, datetime):
         return "a time without a time zone means another moment on each machine" if start.tzinfo is None else None
@@ -157,8 +157,8 @@ def start_mistake(start: object) -> str | None:
 def start_of(to: Position) -> Start:
     """Return the start position for a seek. Raises `ValueError` if it is invalid."""
     if isinstance(to, Mapping):
-        if strange := sorted(map(repr, set(to) - {_PARTITION})):
-            raise ValueError(f"a stream is one partition, number {_PARTITION}; there is no {', '.join(strange)}")
+        if unknown := sorted(map(repr, set(to) - {_PARTITION})):
+            raise ValueError(f"a stream is one partition, number {_PARTITION}; there is no {', '.join(unknown)}")
         if _PARTITION not in to:
             raise ValueError(f"no offset is given: {{{_PARTITION}: offset}} is needed")
         start: object = to[_PARTITION]
@@ -181,10 +181,10 @@ def lock_name(stream: str, group: str) -> str:
     return f"{group_queue(stream, group)}.reader"
 
 
-def stream_plan(subscription: Subscription, stream: Stream, settings: Settings) -> Plan:
+def stream_plan(subscription: Subscription, stream: Stream, settings: Settings) -> TopologyPlan:
     """Return what a subscription to a stream needs on the server."""
     queue = stream.queue()
-    return Plan(
+    return TopologyPlan(
         where=f"{subscription!r}",
         queue=stream.name,
         source=queue,
@@ -202,19 +202,19 @@ def stream_mistakes(subscription: Subscription, stream: Stream) -> Iterable[str]
     yield from stream.mistakes(subscription.group)
 
 
-def has_notes(subscription: Subscription, stream: Stream, settings: Settings) -> bool:
-    """Return whether a group has a queue for the notes of its pauses and attempts."""
+def has_attempt_log(subscription: Subscription, stream: Stream, settings: Settings) -> bool:
+    """Return whether a group has an attempt log: a queue that stores the delays and attempts of its messages."""
     queue = RabbitQueue(group_queue(stream.name, subscription.group), declare=stream.declare)
-    return retries(Subscription(queue.name, source=queue), settings)
+    return can_use_retry_queues(Subscription(queue.name, source=queue), settings)
 
 
-def capabilities_of_stream(base: Capabilities, has_notes: bool) -> Capabilities:
+def capabilities_of_stream(base: Capabilities, has_attempt_log: bool) -> Capabilities:
     """Return the capabilities of a stream. Retries happen in the process, and each group has one reader."""
     return msgspec.structs.replace(
         base,
         settlement="positional",
         retry=False,
-        attempts="durable" if has_notes else "process",
+        attempts="durable" if has_attempt_log else "process",
         ordered_by=frozenset({"key", "partition"}),
         limits=frozenset({"group", "key"}),
         priorities=False,
@@ -226,45 +226,43 @@ def capabilities_of_stream(base: Capabilities, has_notes: bool) -> Capabilities:
 # Reading
 
 
-class Reading:
-    """The messages that were read from one start position, while this process owns the group's offset. Each delivery
-    refers to it, so a late settlement sees at once whether it is over (`live`).
+class ReadSession:
+    """The messages that were read from one start position, while this process owns the group's offset.
 
-    - `mark`: which offsets are open. `committed`: the stored offset (None: unknown).
-    - `low`: the position when it was last computed.
-    - `trail`: the remembered messages that identify the stream.
+    Each delivery refers to it, so a late settlement sees at once whether it is over.
     """
 
-    __slots__ = ("committed", "live", "low", "mark", "trail")
+    __slots__ = ("committed", "identity_tracker", "is_live", "last_position", "watermark")
 
-    def __init__(self, start: int, committed: int | None, witness: StreamIdentity | None = None) -> None:
-        self.mark = Watermark(start)
-        self.trail = Trail(witness)
-        self.low = start
-        self.committed = committed
-        self.live = True
+    def __init__(self, start: int, committed: int | None, identity: StreamIdentity | None = None) -> None:
+        self.watermark = Watermark(start)  # which offsets are open
+        self.identity_tracker = IdentityTracker(identity)  # the remembered messages that identify the stream
+        self.last_position = start  # as `update_position` last computed it
+        self.committed = committed  # the stored offset; None: unknown
+        self.is_live = True  # False after a seek, a takeover by another process, or a close
 
     @property
-    def full(self) -> bool:
-        """Return whether reading has to pause, because too many messages are open, or too many would be repeated after
-        a crash."""
-        return self.mark.open >= OPEN_LIMIT or self.mark.window >= WINDOW_LIMIT
+    def is_full(self) -> bool:
+        """Whether reading has to pause, because too many messages are open, or too many would be repeated after a
+        crash.
+        """
+        return self.watermark.open >= MAX_OPEN_MESSAGES or self.watermark.window >= MAX_WINDOW_MESSAGES
 
-    def look(self) -> int:
+    def update_position(self) -> int:
         """Return the offset that may be stored: where reading continues after a crash."""
-        self.low = self.mark.position
-        self.trail.look(self.low)
-        return self.low
+        self.last_position = self.watermark.position
+        self.identity_tracker.advance(self.last_position)
+        return self.last_position
 
     def __repr__(self) -> str:
-        return f"Reading(from {self.mark.position} to {self.mark.end}{'' if self.live else ', over'})"
+        return f"Reading(from {self.watermark.position} to {self.watermark.end}{'' if self.is_live else ', over'})"
 
 
 class StreamDelivery(RabbitDelivery, gc=False, kw_only=True):
-    """A message of a stream. `offset` is its place. `tag` has no meaning here."""
+    """A message of a stream. `offset` is its position. `tag` has no meaning here."""
 
     offset: int
-    reading: Reading
+    reading: ReadSession
 
     def id_is_position(self) -> bool:
         """See `Delivery.id_is_position`."""
@@ -274,36 +272,36 @@ class StreamDelivery(RabbitDelivery, gc=False, kw_only=True):
         """See `Delivery.origin_headers`."""
         return {ORIGIN_OFFSET: str(self.offset)}
 
-    def seen(self) -> Seen:
+    def as_seen(self) -> SeenMessage:
         """Return the values that distinguish this message from one with the same offset in another stream."""
-        return Seen(self.offset, self.message_id, self.timestamp, self.body)
+        return SeenMessage(self.offset, self.message_id, self.timestamp, self.body)
 
 
-Make: TypeAlias = Callable[[RawDelivery, Reading, int], StreamDelivery]
+StreamDeliveryFactory: TypeAlias = Callable[[RawDelivery, ReadSession, int], StreamDelivery]
 
 
-def maker_of(subscription: Subscription, stream: Stream) -> Make:
+def stream_delivery_factory(subscription: Subscription, stream: Stream) -> StreamDeliveryFactory:
     """Return the function that makes deliveries for a reading. Its last argument is the offset for messages whose own
     offset cannot be read. It is the next expected one, and at worst too low, which repeats a message. Messages that are
     not from the stream get -1."""
     name = subscription.name
     by_routing_key = stream.key == "routing_key"
     by_key = subscription.ordered_by == "key"
-    whole: Hashable | None = stream.name if subscription.ordered_by == "partition" else None
+    stream_lane: Hashable | None = stream.name if subscription.ordered_by == "partition" else None
 
-    def make(raw: RawDelivery, reading: Reading, following: int) -> StreamDelivery:
+    def make(raw: RawDelivery, reading: ReadSession, fallback_offset: int) -> StreamDelivery:
         table: Mapping[str, FieldValue] = {}
         headers: Headers | Properties
         try:
             headers = raw.properties
             properties = headers
-            table = with_expiration(properties, in_stream=True) if properties.expiration else properties.headers
+            table = add_expiration_header(properties, in_stream=True) if properties.expiration else properties.headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
             properties = Properties()
-            headers = malformed(error)
-        offset = table.get(OFFSET)
+            headers = malformed_headers(error)
+        offset = table.get(STREAM_OFFSET)
         if type(offset) is not int:
-            offset = _NOWHERE if raw.consumer_tag == LOCK_TAG else following
+            offset = _NO_OFFSET if raw.consumer_tag == LOCK_TAG else fallback_offset
         key = key_of(table)
         if key is None and by_routing_key:
             key = _routing_key(raw)
@@ -314,7 +312,7 @@ def maker_of(subscription: Subscription, stream: Stream) -> Make:
             key=key,
             timestamp=properties.timestamp or 0.0,
             raw_headers=headers,
-            lane=key if by_key else whole,
+            lane=key if by_key else stream_lane,
             channel_id=0,
             tag=raw.tag,
             raw=raw,

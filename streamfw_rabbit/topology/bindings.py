@@ -20,19 +20,19 @@ from streamfw_rabbit.amqp.message_headers import properties_of
 
 from .exchange import Binding, Exchange
 
-_Takes: TypeAlias = Callable[[str, Mapping[str, FieldValue]], bool]
+_BindingRule: TypeAlias = Callable[[str, Mapping[str, FieldValue]], bool]
 """Returns whether a binding accepts a message with this routing key and header table."""
 
 # Exchanges that exist on every server. Their type is fixed.
-_SERVERS_OWN: Final = {
+_BUILTIN_EXCHANGE_TYPES: Final = {
     "amq.direct": "direct",
     "amq.fanout": "fanout",
     "amq.topic": "topic",
     "amq.headers": "headers",
     "amq.match": "headers",
 }
-_DELAYED: Final = "x-delayed-message"
-_RECENT: Final = "x-recent-history"
+_DELAYED_MESSAGE_TYPE: Final = "x-delayed-message"
+_RECENT_HISTORY_TYPE: Final = "x-recent-history"
 
 
 def routes_of(bindings: Sequence[Binding]) -> dict[str, Route]:
@@ -40,14 +40,14 @@ def routes_of(bindings: Sequence[Binding]) -> dict[str, Route]:
 
     Raises `Unsupported` for exchange types with unknown rules.
     """
-    by_exchange: dict[str, list[_Takes]] = defaultdict(list)
+    by_exchange: dict[str, list[_BindingRule]] = defaultdict(list)
     for binding in bindings:
-        by_exchange[binding.exchange.name].append(_rule(binding))
-    return {name: _route(name, rules) for name, rules in by_exchange.items()}
+        by_exchange[binding.exchange.name].append(_rule_of(binding))
+    return {name: _combine_rules(name, rules) for name, rules in by_exchange.items()}
 
 
-def _route(exchange: str, rules: Iterable[_Takes]) -> Route:
-    def takes(key: str | None, headers: Headers) -> bool:
+def _combine_rules(exchange: str, rules: Iterable[_BindingRule]) -> Route:
+    def accepts(key: str | None, headers: Headers) -> bool:
         message = Outgoing(name=exchange, body=b"", message_id="", key=key, headers=headers)
         try:
             routing_key = routing_key_of(exchange, key, headers)
@@ -56,40 +56,46 @@ def _route(exchange: str, rules: Iterable[_Takes]) -> Route:
             return False
         return any(rule(routing_key, table) for rule in rules)
 
-    return takes
+    return accepts
 
 
-def _rule(binding: Binding) -> _Takes:
+def _rule_of(binding: Binding) -> _BindingRule:
     exchange = binding.exchange
-    wanted = binding.key
-    kind = _type_of(exchange)
+    binding_key = binding.key
+    exchange_type = _type_of(exchange)
     if exchange.internal:  # no messages are published to it
         return lambda key, table: False
-    if kind in ("fanout", _RECENT):
+    if exchange_type in ("fanout", _RECENT_HISTORY_TYPE):
         return lambda key, table: True
-    if kind == "direct":
-        return lambda key, table: key == wanted
-    if kind == "topic":
-        pattern = _words(wanted)
-        return lambda key, table: _matches(pattern, _words(key))
-    if kind == "headers":
+    if exchange_type == "direct":
+        return lambda key, table: key == binding_key
+    if exchange_type == "topic":
+        pattern = _words(binding_key)
+        return lambda key, table: _matches_topic(pattern, _words(key))
+    if exchange_type == "headers":
         arguments = binding.arguments
-        return lambda key, table: _has(table, arguments)
+        return lambda key, table: _matches_headers(table, arguments)
     raise Unsupported(
-        f"Exchange({exchange.name!r}, {kind!r}): only the server knows how it routes; test it there, with live=True"
+        f"Exchange({exchange.name!r}, {exchange_type!r}): only the server knows how it routes; test it there, with "
+        "live=True"
     )
 
 
 def _type_of(exchange: Exchange) -> str:
-    kind = _SERVERS_OWN.get(exchange.name, exchange.type)
-    return str(exchange.arguments.get("x-delayed-type", kind)) if kind == _DELAYED else kind
+    """Return the type by which an exchange routes. A delayed-message exchange names it in an argument."""
+    exchange_type = _BUILTIN_EXCHANGE_TYPES.get(exchange.name, exchange.type)
+    return (
+        str(exchange.arguments.get("x-delayed-type", exchange_type))
+        if exchange_type == _DELAYED_MESSAGE_TYPE
+        else exchange_type
+    )
 
 
 def _words(key: str) -> list[str]:
     return key.split(".") if key else []
 
 
-def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
+def _matches_topic(pattern: Sequence[str], words: Sequence[str]) -> bool:
     """Return whether words match a pattern, in which ``*`` is one word and ``#`` any number of words, including
     none."""
     ends = {0}  # the possible numbers of matched words so far
@@ -103,23 +109,23 @@ def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
     return len(words) in ends
 
 
-def _has(table: Mapping[str, FieldValue], arguments: Mapping[str, FieldValue]) -> bool:
+def _matches_headers(table: Mapping[str, FieldValue], arguments: Mapping[str, FieldValue]) -> bool:
     """Return whether a header table has all (or any) of the headers in a binding's arguments. A void value accepts any
     value."""
-    how = str(arguments.get("x-match", "all"))
-    named = {
+    match_mode = str(arguments.get("x-match", "all"))
+    required = {
         name: value
         for name, value in arguments.items()
-        if name != "x-match" and (how.endswith("-with-x") or not name.startswith("x-"))
+        if name != "x-match" and (match_mode.endswith("-with-x") or not name.startswith("x-"))
     }
-    found = (
-        name in table and (value is None or (isinstance(value, str) and _bytes(table[name]) == value.encode()))
-        for name, value in named.items()
+    matches = (
+        name in table and (value is None or (isinstance(value, str) and _string_bytes(table[name]) == value.encode()))
+        for name, value in required.items()
     )
-    return any(found) if how.startswith("any") else all(found)
+    return any(matches) if match_mode.startswith("any") else all(matches)
 
 
-def _bytes(value: FieldValue) -> bytes | None:
+def _string_bytes(value: FieldValue) -> bytes | None:
     if isinstance(value, str):
         return value.encode()
     return value if isinstance(value, bytes) else None

@@ -5,13 +5,14 @@
 | the name `orders` | a fanout exchange ``orders`` |
 | its group `shop` | a quorum queue ``orders.shop``, bound to it (a ``.`` in a group becomes ``+2E``) |
 | its dead letters, `orders.dead` | an ordinary name; without a group, the quorum queue ``orders.dead`` |
-| pauses | see `retry_queues`: ``orders.shop.retry``, and ``orders.delay`` for delayed publishing |
+| delays | see `retry_queues`: ``orders.shop.retry``, and ``orders.delay`` for delayed publishing |
 
-A queue does not tell whose it is. So the unbound exchange ``orders.shop.retry.0`` marks the queue of a group, and a
+A queue does not show whose it is. So the unbound exchange ``orders.shop.retry.0`` marks the queue of a group, and a
 publish to the name ``orders.shop`` does not fall back to it. The rights for the retry queues cover that name.
 
 The exchange of each name has ``<name>.kept`` as its alternate exchange, even if that does not exist. So dead letters
-are stored as long as no group has subscribed to them.
+are stored as long as no group has subscribed to them. The code calls such a name *kept*. A *ladder* is a chain of retry
+queues.
 """
 
 from __future__ import annotations
@@ -33,59 +34,62 @@ from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, Precond
 from streamfw_rabbit.settings import Declare, Settings
 
 from .exchange import Binding, Exchange
-from .queue import EXCHANGE_NAME, RabbitQueue, name_mistake
-from .retry_queues import LEVELS, RETRY, Ladder
-from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, require, require_arguments
+from .queue import MAX_EXCHANGE_NAME_LENGTH, RabbitQueue, name_mistake
+from .retry_queues import RETRY, RUNG_COUNT, RetryLadder
+from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, require_arguments, require_version
 
 log = logging.getLogger("streamfw.rabbit")
 
-_TYPE: Final = "x-queue-type"
-_SERVER_REMOVES: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes")
-_KEPT: Final = ".kept"
-_BUILT_IN: Final = frozenset({"direct", "fanout", "topic", "headers"})
+_QUEUE_TYPE_ARGUMENT: Final = "x-queue-type"
+# With these, the server itself makes dead letters.
+_EVICTING_ARGUMENTS: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes")
+_KEPT_SUFFIX: Final = ".kept"
+_BUILT_IN_EXCHANGE_TYPES: Final = frozenset({"direct", "fanout", "topic", "headers"})
 # Delivery limit of the queue that stores dead letters. Listing them counts as a delivery.
-_LOOKS: Final = 1_000_000
-_COMMAND_INVALID: Final = 503
-_UNKNOWN_TYPE: Final = "unknown exchange type '"
-_PLUGIN: Final = "is the plugin enabled that brings the type?"
-_LEFT_BEHIND: Final = (
+_DEAD_LETTER_DELIVERY_LIMIT: Final = 1_000_000
+_COMMAND_INVALID: Final = 503  # AMQP's reply code
+_UNKNOWN_TYPE_TEXT: Final = "unknown exchange type '"
+_PLUGIN_HINT: Final = "is the plugin enabled that brings the type?"
+_LEFT_BEHIND_WARNING: Final = (
     "%s: %r stays when the queue is deleted, because the server moves expired or surplus messages there; if each "
     "process has its own queue, give them one dead_letter=, or None"
 )
-_LADDER: Final = len(f".{RETRY}.{1000 * 2 ** (LEVELS - 1)}")
+_MAX_RETRY_SUFFIX_LENGTH: Final = len(f".{RETRY}.{1000 * 2 ** (RUNG_COUNT - 1)}")
 
 
-class Plan(msgspec.Struct, kw_only=True):
-    """The queues and exchanges that one subscription needs. `exchange`: that of a plain name. The bindings come from a
-    `RabbitQueue`."""
+class TopologyPlan(msgspec.Struct, kw_only=True):
+    """The queues and exchanges that one subscription needs."""
 
-    where: str
-    queue: str
-    source: RabbitQueue
+    where: str  # names the subscriber in errors and log lines
+    queue: str  # the name of its queue
+    source: RabbitQueue  # the queue's options; the defaults for a plain name
     declare: Declare
-    arguments: dict[str, FieldValue]
-    exchange: str | None = None
-    bindings: Sequence[Binding] = ()
-    dead_letter: str | None = None
+    arguments: dict[str, FieldValue]  # for declaring the queue
+    exchange: str | None = None  # that of a plain name
+    bindings: Sequence[Binding] = ()  # those of a `RabbitQueue`
+    dead_letter: str | None = None  # the name to which the server sends the queue's dead letters
 
     @property
     def is_single_active_quorum(self) -> bool:
-        """Return whether this is a quorum queue with a single active consumer, as far as the subscriber says."""
+        """Whether this is a quorum queue with a single active consumer, as far as the subscriber says."""
         return self.source.type == "quorum" and "x-single-active-consumer" in self.arguments
 
     @property
     def dead_letter_key(self) -> str | None:
-        """Return the routing key that the queue gives its dead letters, if the arguments state one."""
+        """The routing key that the queue gives its dead letters, if the arguments state one."""
         key = self.arguments.get("x-dead-letter-routing-key")
         return key if isinstance(key, str) else None
 
     @property
-    def dead_letter_on_demand(self) -> bool:
-        """Return whether the dead letters are declared only with the first one. They are named after a temporary queue,
-        so each process may leave its own behind. The server does not declare them, so it must not need them.
-        Until the first letter, the server discards a message whose own ``expiration`` has passed."""
+    def declares_dead_letters_lazily(self) -> bool:
+        """Whether the queue for dead letters is declared only with the first dead letter.
+
+        It is named after a temporary queue, so each process may leave its own behind. The server does not declare it,
+        so it must not need it. Until the first dead letter, the server discards a message whose own ``expiration`` has
+        passed.
+        """
         source = self.source
-        server_needs_them = source.type != "classic" or any(name in self.arguments for name in _SERVER_REMOVES)
+        server_needs_them = source.type != "classic" or any(name in self.arguments for name in _EVICTING_ARGUMENTS)
         return self.dead_letter == f"{self.queue}.dead" and not source.lasting and not server_needs_them
 
 
@@ -94,69 +98,71 @@ def group_queue(name: str, group: str) -> str:
     return f"{name}.{group.replace('+', '+2B').replace('.', '+2E')}"
 
 
-def mark_of(queue: str) -> str:
+def marker_exchange_of(queue: str) -> str:
     """Return the name of the exchange that marks a group's queue."""
     return f"{queue}.{RETRY}.0"
 
 
-def plan_of(subscription: Subscription, settings: Settings) -> Plan:
+def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
     """Return the plan for a plain name or a `RabbitQueue`.
 
-    The server's own letters go to `listed_at`, so that ``on_dead_letter=`` changes no argument of an existing queue.
-    The handler of that option leaves the name to the failing subscriber, which knows whether it may be declared.
+    The server's own dead letters go to `listed_at`, so that ``on_dead_letter=`` changes no argument of an existing
+    queue. The handler of that option leaves the name to the failing subscriber, which knows whether it may be declared.
     """
-    queue, source = _queue_of(subscription)
-    plain = subscription.source is None
-    ordered = subscription.ordered_by is not None
-    arguments = source.queue_arguments(settings.delivery_limit, ordered, subscription.listed_at)
+    queue, source = _queue_name_and_options(subscription)
+    is_plain_name = subscription.source is None
+    is_ordered = subscription.ordered_by is not None
+    arguments = source.queue_arguments(settings.delivery_limit, is_ordered, subscription.listed_at)
     failing = subscription.letters_of
     if failing is not None and (key := plan_of(failing, settings).dead_letter_key) is not None:
         arguments["x-dead-letter-routing-key"] = key
-    return Plan(
+    return TopologyPlan(
         where=f"{subscription!r}",
         queue=queue,
         source=source,
         declare=source.declare or settings.declare,
         arguments=arguments,
-        exchange=exact_text(subscription.name) if plain else None,  # aiormq would declare the `str` of a member
+        exchange=exact_text(subscription.name) if is_plain_name else None,  # aiormq would declare the `str` of a member
         bindings=source.bindings(),
         dead_letter=subscription.listed_at if failing is None else None,
     )
 
 
-def _queue_of(subscription: Subscription) -> tuple[str, RabbitQueue]:
-    given = subscription.source
-    if isinstance(given, RabbitQueue):
-        return str(given.name), given
-    queue = group_queue(subscription.name, subscription.group) if given is None else subscription.name
+def _queue_name_and_options(subscription: Subscription) -> tuple[str, RabbitQueue]:
+    source = subscription.source
+    if isinstance(source, RabbitQueue):
+        return str(source.name), source
+    queue = group_queue(subscription.name, subscription.group) if source is None else subscription.name
     return queue, RabbitQueue(subscription.name)
 
 
-def plain_mistakes(subscription: Subscription) -> list[str]:
+def plain_name_mistakes(subscription: Subscription) -> list[str]:
     """Return what is wrong with a plain name, its group and its dead letter, as sentences."""
-    found = []
+    mistakes = []
     if not subscription.group:
-        found.append("a group has a name: group='' is none")
+        mistakes.append("a group has a name: group='' is none")
     if subscription.source is None:
         queue = group_queue(subscription.name, subscription.group)
-        for what, name, longest in (
-            ("name", subscription.name, EXCHANGE_NAME - len(_KEPT)),
-            ("group", queue, EXCHANGE_NAME - _LADDER),
+        for label, name, max_length in (
+            ("name", subscription.name, MAX_EXCHANGE_NAME_LENGTH - len(_KEPT_SUFFIX)),
+            ("group", queue, MAX_EXCHANGE_NAME_LENGTH - _MAX_RETRY_SUFFIX_LENGTH),
         ):
-            if (mistake := name_mistake(name, longest)) is not None:
-                found.append(f"{what} {name!r}: {mistake}")
+            if (mistake := name_mistake(name, max_length)) is not None:
+                mistakes.append(f"{label} {name!r}: {mistake}")
         if subscription.name.startswith("amq."):
-            found.append(f"name {subscription.name!r}: names that begin with 'amq.' are the server's own")
-    dead = subscription.listed_at
-    if dead is not None:
-        if (mistake := name_mistake(dead, EXCHANGE_NAME - len(_KEPT))) is not None:
-            found.append(f"dead_letter={dead!r}: {mistake}")
-        elif subscription.source is None and dead == group_queue(subscription.name, subscription.group):
-            found.append(f"dead_letter={dead!r}: this is the group's own queue; dead letters would come back for ever")
-    return found
+            mistakes.append(f"name {subscription.name!r}: names that begin with 'amq.' are the server's own")
+    dead_letter = subscription.listed_at
+    if dead_letter is not None:
+        if (mistake := name_mistake(dead_letter, MAX_EXCHANGE_NAME_LENGTH - len(_KEPT_SUFFIX))) is not None:
+            mistakes.append(f"dead_letter={dead_letter!r}: {mistake}")
+        elif subscription.source is None and dead_letter == group_queue(subscription.name, subscription.group):
+            mistakes.append(
+                f"dead_letter={dead_letter!r}: this is the group's own queue; dead letters would come back for ever"
+            )
+    return mistakes
 
 
-def plan_warnings(plan: Plan, ordered: bool) -> Iterator[str]:
+def plan_warnings(plan: TopologyPlan, ordered: bool) -> Iterator[str]:
     """Yield warnings about options that the server accepts, but that break what the subscriber asks for."""
     if plan.source.type != "quorum":
         return
@@ -172,91 +178,100 @@ def plan_warnings(plan: Plan, ordered: bool) -> Iterator[str]:
         yield f"a quorum queue ignores exclusive_consumer=True, so several processes can work at once. {remedy}"
 
 
-def retries(subscription: Subscription, settings: Settings) -> bool:
-    """Return whether the server can wait for the pauses of this subscription. Its names may be invalid."""
-    queue, source = _queue_of(subscription)
-    declares = (source.declare or settings.declare) == "declare"
-    return declares and source.retry and source.lasting and _can_have_ladders(queue)
+def can_use_retry_queues(subscription: Subscription, settings: Settings) -> bool:
+    """Return whether this subscription gets retry queues, in which the server waits for its delays.
+
+    Its names need not be valid.
+    """
+    queue, source = _queue_name_and_options(subscription)
+    may_declare = (source.declare or settings.declare) == "declare"
+    return may_declare and source.retry and source.lasting and _can_have_ladders(queue)
 
 
 def _can_have_ladders(queue: str) -> bool:
     """Return whether the names of its retry queues would be valid."""
-    return len(queue) + _LADDER <= EXCHANGE_NAME
+    return len(queue) + _MAX_RETRY_SUFFIX_LENGTH <= MAX_EXCHANGE_NAME_LENGTH
 
 
 # Retry queues
 
 
-def queue_ladder(queue: str, name: str = RETRY) -> Ladder:
+def queue_ladder(queue: str, suffix: str = RETRY) -> RetryLadder:
     """Return the retry queues that lead to a queue."""
-    return Ladder(f"{queue}.{name}", lambda channel, last: channel.queue_bind(queue, last, "#"))
+    return RetryLadder(
+        f"{queue}.{suffix}", lambda channel, last_exchange: channel.queue_bind(queue, last_exchange, "#")
+    )
 
 
-def delays_of(exchange: str, queue: str) -> Ladder:
+def delay_ladder_of(exchange: str, queue: str) -> RetryLadder:
     """Return the retry queues that lead to a name: to its exchange, or to a queue if `exchange` is empty."""
     if not exchange:
         return queue_ladder(queue, "delay")
 
-    async def bind(channel: aiormq.Channel, last: str) -> None:
+    async def bind(channel: aiormq.Channel, last_exchange: str) -> None:
         # An exchange of another type would use the routing key, which belongs to the retry queues. So it is refused.
-        await channel.exchange_declare(exchange, exchange_type="fanout", durable=True, arguments=_alternate(exchange))
-        await channel.exchange_bind(exchange, last, "#")
+        await channel.exchange_declare(
+            exchange, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(exchange)
+        )
+        await channel.exchange_bind(exchange, last_exchange, "#")
 
-    return Ladder(f"{exchange}.delay", bind)
+    return RetryLadder(f"{exchange}.delay", bind)
 
 
 # Declaring
 
 
-async def declare(supervisor: ConnectionSupervisor, plan: Plan, server: Version) -> None:
+async def declare_plan(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
     """Declare everything in `plan`, or check that it exists. Raises a `BrokerError`: `TopologyMismatch` if something
     exists with other arguments, and `NotFound` if it is missing and must not be declared."""
     _require_priorities(plan, server)
     if plan.declare == "off":
         return
     if plan.declare == "passive":
-        await _look(supervisor, plan, server)
+        await _check_exists(supervisor, plan, server)
         return
     require_arguments(server, str(plan.arguments["x-queue-type"]), plan.arguments, plan.where)
-    with declared(plan):
+    with missing_as_transient(plan):
         await _declare_all(supervisor, plan, server)
 
 
 @contextmanager
-def declared(plan: Plan) -> Iterator[None]:
+def missing_as_transient(plan: TopologyPlan) -> Iterator[None]:
     """Convert `NotFound` to `BrokerUnavailable` if `plan` declares the missing part. Then it was deleted just now, and
     the next attempt declares it again."""
     try:
         yield
     except NotFound as error:
-        if not declares(plan, error):
+        if not declares_missing_part(plan, error):
             raise
         raise BrokerUnavailable(f"{error}: it was deleted after it was declared") from error
 
 
-def declares(plan: Plan, missing: NotFound) -> bool:
+def declares_missing_part(plan: TopologyPlan, missing: NotFound) -> bool:
     """Return whether `plan` declares the part that an error names."""
-    return plan.declare == "declare" and any(f"{thing} in vhost" in str(missing) for thing in _things(plan))
+    return plan.declare == "declare" and any(
+        f"{phrase} in vhost" in str(missing) for phrase in _not_found_phrases(plan)
+    )
 
 
-def _things(plan: Plan) -> Iterator[str]:
-    """Return the names of what the plan declares, in the server's words."""
+def _not_found_phrases(plan: TopologyPlan) -> Iterator[str]:
+    """Yield, for each part that the plan declares, the words by which the server reports it as missing."""
     names = [name for name in (plan.dead_letter, plan.exchange) if name is not None]
     yield from (f"no queue '{name}'" for name in (plan.queue, *names))
-    yield from (f"no exchange '{name}{end}'" for name in names for end in ("", _KEPT))
+    yield from (f"no exchange '{name}{suffix}'" for name in names for suffix in ("", _KEPT_SUFFIX))
     for binding in plan.bindings:
         if (binding.exchange.declare or "declare") == "declare" and not binding.exchange.name.startswith("amq."):
             yield f"no exchange '{binding.exchange.name}'"
 
 
-async def _declare_all(supervisor: ConnectionSupervisor, plan: Plan, server: Version) -> None:
+async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
     # Start with the part that most likely exists with other arguments, so that nothing else was created before the
     # error.
     source = plan.source
-    on = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
+    open_channel = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
     doing = f"{plan.where}: declaring queue {plan.queue!r}"
     try:
-        async with on(doing) as channel:
+        async with open_channel(doing) as channel:
             await channel.queue_declare(
                 plan.queue,
                 durable=source.durable,
@@ -265,103 +280,108 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: Plan, server: Ver
                 arguments=dict(plan.arguments),
             )
     except TopologyMismatch as error:
-        await _require_type(supervisor, plan.queue, str(plan.arguments[_TYPE]), doing, error)
+        await _check_queue_type(supervisor, plan.queue, str(plan.arguments[_QUEUE_TYPE_ARGUMENT]), doing, error)
         raise
-    if plan.dead_letter is not None and not plan.dead_letter_on_demand:
-        await declare_kept(supervisor, plan.dead_letter, plan.where)
+    if plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
+        await declare_kept_name(supervisor, plan.dead_letter, plan.where)
         if plan.dead_letter == f"{plan.queue}.dead" and (source.exclusive or source.auto_delete):
-            log.warning(_LEFT_BEHIND, plan.where, plan.dead_letter)
+            log.warning(_LEFT_BEHIND_WARNING, plan.where, plan.dead_letter)
     if plan.exchange is not None:
-        await _mark(supervisor, plan)
-        await _declare_name(supervisor, plan.exchange, plan.where)
+        await _declare_marker(supervisor, plan)
+        await _declare_name_exchange(supervisor, plan.exchange, plan.where)
     for binding in plan.bindings:
         await declare_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
     if plan.exchange is not None or plan.bindings:
-        await _bind(supervisor, plan)
-    for ladder in _ladders_to(plan):
+        await _bind_queue(supervisor, plan)
+    for ladder in _ladders_bound_to_queue(plan):
         # Delayed messages for an exchange with the queue's name use the same ladder.
         if ladder.name != f"{plan.queue}.delay" or not await has_exchange(supervisor, plan.queue):
             await ladder.bind_again(supervisor)
 
 
-async def _mark(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+async def _declare_marker(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+    """Declare the exchange that marks the queue as a group's. Without the right to do so, only warn."""
     try:
         async with supervisor.declarations(f"{plan.where}: marking queue {plan.queue!r} as a group's") as channel:
-            await channel.exchange_declare(mark_of(plan.queue), exchange_type="fanout", durable=True, internal=True)
+            await channel.exchange_declare(
+                marker_exchange_of(plan.queue), exchange_type="fanout", durable=True, internal=True
+            )
     except AccessRefused as error:
         log.warning("%s; without it, a publish to the name %r reaches this group", error, plan.queue)
 
 
 async def is_group_queue(supervisor: ConnectionSupervisor, queue: str) -> bool:
     """Return whether a queue is marked as that of a group. Raises a `BrokerError`."""
-    may_be = "." in queue and not queue.startswith("amq.") and _can_have_ladders(queue)
-    return may_be and await has_exchange(supervisor, mark_of(queue))
+    is_possible = "." in queue and not queue.startswith("amq.") and _can_have_ladders(queue)
+    return is_possible and await has_exchange(supervisor, marker_exchange_of(queue))
 
 
 async def has_exchange(supervisor: ConnectionSupervisor, name: str) -> bool:
     """Return whether an exchange exists, as far as the user may know. Raises a `BrokerError`."""
     with suppress(NotFound, AccessRefused):
-        await _look_for_exchange(supervisor, name, f"{name!r}")
+        await _require_exchange(supervisor, name, f"{name!r}")
         return True
     return False
 
 
-async def _require_type(
-    supervisor: ConnectionSupervisor, queue: str, kind: str, doing: str, error: TopologyMismatch
+async def _check_queue_type(
+    supervisor: ConnectionSupervisor, queue: str, queue_type: str, doing: str, error: TopologyMismatch
 ) -> None:
     """Raise an error if the queue has another type. The server names the first different argument, which often exists
     only for our type. This check creates nothing, because only a stream may have a maximum age."""
-    if error.kind != "queue" or error.argument == _TYPE or kind == "stream":
+    if error.kind != "queue" or error.argument == _QUEUE_TYPE_ARGUMENT or queue_type == "stream":
         return
     try:
         async with supervisor.declarations(doing) as channel:
-            await channel.queue_declare(queue, durable=True, arguments={_TYPE: kind, "x-max-age": "1h"})
+            await channel.queue_declare(
+                queue, durable=True, arguments={_QUEUE_TYPE_ARGUMENT: queue_type, "x-max-age": "1h"}
+            )
     except TopologyMismatch as other:
-        if other.argument == _TYPE:
+        if other.argument == _QUEUE_TYPE_ARGUMENT:
             raise
     except BrokerError:
         return
 
 
-async def _bind(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+async def _bind_queue(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
     async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r}") as channel:
-        await _bind_on(channel, plan)
+        await _bind_queue_on(channel, plan)
 
 
-async def _bind_on(channel: aiormq.Channel, plan: Plan) -> None:
+async def _bind_queue_on(channel: aiormq.Channel, plan: TopologyPlan) -> None:
     if plan.exchange is not None:
         await channel.queue_bind(plan.queue, plan.exchange)
     for binding in plan.bindings:
         await channel.queue_bind(plan.queue, binding.exchange.name, binding.key, arguments=dict(binding.arguments))
 
 
-async def renew_routes(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+async def rebind(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
     """Bind the queue and its dead letters again. Raises a `BrokerError`: `NotFound` if a part is missing."""
     async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r} again") as channel:
-        await _bind_on(channel, plan)
-        if plan.dead_letter is not None and not plan.dead_letter_on_demand:
-            await channel.queue_bind(plan.dead_letter, f"{plan.dead_letter}{_KEPT}")
+        await _bind_queue_on(channel, plan)
+        if plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
+            await channel.queue_bind(plan.dead_letter, f"{plan.dead_letter}{_KEPT_SUFFIX}")
 
 
-def exchanges_of(plan: Plan) -> list[str]:
+def exchanges_of(plan: TopologyPlan) -> list[str]:
     """Return the exchanges that the plan declares or looks for, without those of retry queues."""
-    names = [plan.exchange, *(one.exchange.name for one in plan.bindings if one.exchange.declare != "off")]
-    if plan.declare == "declare" and plan.dead_letter is not None and not plan.dead_letter_on_demand:
-        names += [plan.dead_letter, f"{plan.dead_letter}{_KEPT}"]
+    names = [plan.exchange, *(binding.exchange.name for binding in plan.bindings if binding.exchange.declare != "off")]
+    if plan.declare == "declare" and plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
+        names += [plan.dead_letter, f"{plan.dead_letter}{_KEPT_SUFFIX}"]
     return [name for name in names if name is not None and not name.startswith("amq.")]
 
 
 async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[str]) -> dict[str, NotFound]:
     """Return which of these exchanges are missing, as far as the user may know. Writes nothing. Raises a
     `BrokerError`."""
-    left = list(dict.fromkeys(names))
+    unchecked = list(dict.fromkeys(names))
     missing = {}
-    while left:  # a refusal closes the channel
+    while unchecked:  # a refusal closes the channel
         name = None
         try:
             async with supervisor.declarations("checking the subscribers' exchanges") as channel:
-                while left:
-                    name = left.pop()
+                while unchecked:
+                    name = unchecked.pop()
                     await channel.exchange_declare(name, passive=True)
         except (NotFound, AccessRefused) as error:
             if name is None:
@@ -371,132 +391,147 @@ async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[st
     return missing
 
 
-def _ladders_to(plan: Plan) -> Sequence[Ladder]:
+def _ladders_bound_to_queue(plan: TopologyPlan) -> Sequence[RetryLadder]:
     """Return the existing retry queues that lead to this queue by a binding. (Delayed messages go to the exchange of a
     plain name.)"""
     if not plan.source.lasting or not _can_have_ladders(plan.queue):
         return ()
-    retried = [queue_ladder(plan.queue)] if plan.source.retry else []
-    return retried if plan.exchange is not None else [*retried, delays_of("", plan.queue)]
+    retry_ladders = [queue_ladder(plan.queue)] if plan.source.retry else []
+    return retry_ladders if plan.exchange is not None else [*retry_ladders, delay_ladder_of("", plan.queue)]
 
 
-def ladders_of(plan: Plan) -> Sequence[Ladder]:
+def ladders_of(plan: TopologyPlan) -> Sequence[RetryLadder]:
     """Return all retry queues in which messages for this queue may wait."""
-    return [*_ladders_to(plan), *([delays_of(plan.exchange, plan.queue)] if plan.exchange is not None else [])]
+    return [
+        *_ladders_bound_to_queue(plan),
+        *([delay_ladder_of(plan.exchange, plan.queue)] if plan.exchange is not None else []),
+    ]
 
 
-def _require_priorities(plan: Plan, server: Version) -> None:
+def _require_priorities(plan: TopologyPlan, server: Version) -> None:
     """Refuse priorities that this server does not support. There is no argument for them, so the server itself would
     not complain."""
     source = plan.source
     if source.type == "quorum" and source.priorities is not None:
-        require(server, QUORUM_PRIORITIES, f"{plan.where}: a quorum queue with priorities")
+        require_version(server, QUORUM_PRIORITIES, f"{plan.where}: a quorum queue with priorities")
     if source.consumer_priority and "x-single-active-consumer" in plan.arguments:
         if source.type != "quorum":
             raise BrokerRefused(
                 f"{plan.where}: a classic queue with a single active consumer has no consumer_priority="
             )
-        require(server, ACTIVE_BY_PRIORITY, f"{plan.where}: consumer_priority= with a single active consumer")
+        require_version(server, ACTIVE_BY_PRIORITY, f"{plan.where}: consumer_priority= with a single active consumer")
 
 
-def _may_be_denied(plan: Plan) -> bool:
-    """Return whether the plan has features that newer servers may not permit. An exclusive queue has to be declared on
-    its own connection, though."""
-    old = not plan.source.durable or "x-queue-master-locator" in plan.arguments
-    return old and not plan.source.exclusive
+def _may_be_denied(plan: TopologyPlan) -> bool:
+    """Return whether the plan has deprecated features, for which a newer server may close the connection.
+
+    Such a queue is declared on a separate connection. That is not possible for an exclusive queue, which belongs to the
+    connection that declares it.
+    """
+    is_deprecated = not plan.source.durable or "x-queue-master-locator" in plan.arguments
+    return is_deprecated and not plan.source.exclusive
 
 
-async def _look(supervisor: ConnectionSupervisor, plan: Plan, server: Version) -> None:
-    """Check that everything exists. AMQP does not tell arguments and bindings."""
-    await _look_for_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+async def _check_exists(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+    """Check that everything exists. AMQP does not show arguments and bindings."""
+    await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
     if plan.exchange is not None:
-        await _look_for_exchange(supervisor, plan.exchange, plan.where)
+        await _require_exchange(supervisor, plan.exchange, plan.where)
     for binding in plan.bindings:
         await declare_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
     if plan.dead_letter is not None:
-        await _look_for_dead_letters(supervisor, plan.dead_letter, plan.where)
+        await _require_dead_letter_target(supervisor, plan.dead_letter, plan.where)
 
 
-async def is_missing(supervisor: ConnectionSupervisor, plan: Plan) -> bool:
+async def is_queue_missing(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> bool:
     """Return whether a queue does not exist yet, so that declaring it creates a new one. Raises a `BrokerError`."""
     if plan.declare != "declare":
         return False
     try:
-        await _look_for_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+        await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
     except NotFound:
         return True
     return False
 
 
-async def _look_for_queue(supervisor: ConnectionSupervisor, name: str, doing: str) -> None:
+async def _require_queue(supervisor: ConnectionSupervisor, name: str, doing: str) -> None:
     async with supervisor.declarations(doing) as channel:
         await channel.queue_declare(name, passive=True)
 
 
-async def _look_for_exchange(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def _require_exchange(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
     async with supervisor.declarations(f"{where}: looking for exchange {name!r}") as channel:
         await channel.exchange_declare(name, passive=True)
 
 
-async def _look_for_dead_letters(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def _require_dead_letter_target(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
     """Check where dead letters would go: to the exchange of their name, or else to its queue."""
     try:
-        await _look_for_exchange(supervisor, name, where)
+        await _require_exchange(supervisor, name, where)
     except NotFound:
         advice = "give an existing place for dead letters as dead_letter=, or None to delete them"
         doing = f"{where}: looking for {name!r}, which is no exchange, nor a queue ({advice})"
-        await _look_for_queue(supervisor, name, doing)
+        await _require_queue(supervisor, name, doing)
 
 
-async def is_kept(supervisor: ConnectionSupervisor, name: str) -> bool:
+async def is_kept_name(supervisor: ConnectionSupervisor, name: str) -> bool:
     """Return whether the dead letters of a name are stored by us. Otherwise a queue with that name belongs to another
     program. Raises a `BrokerError`."""
     try:
-        await _look_for_exchange(supervisor, f"{name}{_KEPT}", f"{name!r}")
+        await _require_exchange(supervisor, f"{name}{_KEPT_SUFFIX}", f"{name!r}")
     except NotFound:
         return False
     return True
 
 
-async def _declare_name(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def _declare_name_exchange(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
     """Declare the exchange of a name. An existing fanout exchange of another program works as well, but stores no dead
     letters."""
     try:
         async with supervisor.declarations(f"{where}: declaring exchange {name!r}") as channel:
-            await channel.exchange_declare(name, exchange_type="fanout", durable=True, arguments=_alternate(name))
+            await channel.exchange_declare(
+                name, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(name)
+            )
     except TopologyMismatch as error:
         if error.argument != "alternate-exchange":
             raise
 
 
-async def declare_kept(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def declare_kept_name(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
     """Declare a name whose messages are stored while it has no group."""
     async with supervisor.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
-        await channel.exchange_declare(f"{name}{_KEPT}", exchange_type="fanout", durable=True)
-        arguments: dict[str, FieldValue] = {_TYPE: "quorum", "x-delivery-limit": _LOOKS}
+        await channel.exchange_declare(f"{name}{_KEPT_SUFFIX}", exchange_type="fanout", durable=True)
+        arguments: dict[str, FieldValue] = {
+            _QUEUE_TYPE_ARGUMENT: "quorum",
+            "x-delivery-limit": _DEAD_LETTER_DELIVERY_LIMIT,
+        }
         await channel.queue_declare(name, durable=True, arguments=arguments)
-        await channel.queue_bind(name, f"{name}{_KEPT}")
-        await channel.exchange_declare(name, exchange_type="fanout", durable=True, arguments=_alternate(name))
+        await channel.queue_bind(name, f"{name}{_KEPT_SUFFIX}")
+        await channel.exchange_declare(
+            name, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(name)
+        )
 
 
-def _alternate(name: str) -> dict[str, FieldValue]:
-    return {"alternate-exchange": f"{name}{_KEPT}"}
+def _alternate_exchange_argument(name: str) -> dict[str, FieldValue]:
+    return {"alternate-exchange": f"{name}{_KEPT_SUFFIX}"}
 
 
 async def declare_exchange(
-    supervisor: ConnectionSupervisor, exchange: Exchange, default: Declare, where: str, server: Version
+    supervisor: ConnectionSupervisor, exchange: Exchange, default_mode: Declare, where: str, server: Version
 ) -> None:
     """Declare an exchange, or check that it exists. Raises a `BrokerError`."""
-    mode = exchange.declare or default
+    mode = exchange.declare or default_mode
     if mode == "off" or exchange.name.startswith("amq."):
         return
     if exchange.type == "x-local-random":
-        require(server, (4, 0), f"Exchange({exchange.name!r}, {exchange.type!r})")
+        require_version(server, (4, 0), f"Exchange({exchange.name!r}, {exchange.type!r})")
     doing = f"{where}: declaring exchange {exchange.name!r}"
     # Before 4.0, an unknown exchange type closes the connection (503), so it is checked on a separate one.
-    on = supervisor.declarations if exchange.type in _BUILT_IN else supervisor.on_own_connection
+    open_channel = (
+        supervisor.declarations if exchange.type in _BUILT_IN_EXCHANGE_TYPES else supervisor.on_own_connection
+    )
     try:
-        async with on(doing) as channel:
+        async with open_channel(doing) as channel:
             if mode == "passive":
                 await channel.exchange_declare(exchange.name, passive=True)
                 return
@@ -511,17 +546,17 @@ async def declare_exchange(
     except ChannelGone as error:
         if error.closed.code != _COMMAND_INVALID:
             raise
-        raise BrokerRefused(f"{doing}: {error.closed.text}; {_PLUGIN}") from error
+        raise BrokerRefused(f"{doing}: {error.closed.text}; {_PLUGIN_HINT}") from error
     except PreconditionFailed as error:
-        if _UNKNOWN_TYPE not in str(error):
+        if _UNKNOWN_TYPE_TEXT not in str(error):
             raise
-        raise BrokerRefused(f"{error}; {_PLUGIN}") from error
+        raise BrokerRefused(f"{error}; {_PLUGIN_HINT}") from error
 
 
-async def delete(supervisor: ConnectionSupervisor, queue: str) -> int:
+async def delete_group_queue(supervisor: ConnectionSupervisor, queue: str) -> int:
     """Delete a group's queue and its retry queues. Return how many messages they had."""
     async with supervisor.declarations(f"deleting queue {queue!r}") as channel:
-        gone = await channel.queue_delete(queue)
-        waited = await queue_ladder(queue).delete(channel)
-        await channel.exchange_delete(mark_of(queue))
-    return waited + (gone.message_count or 0 if gone is not None else 0)
+        reply = await channel.queue_delete(queue)
+        retry_count = await queue_ladder(queue).delete(channel)
+        await channel.exchange_delete(marker_exchange_of(queue))
+    return retry_count + (reply.message_count or 0 if reply is not None else 0)

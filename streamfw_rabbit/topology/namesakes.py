@@ -10,12 +10,12 @@ from streamfw.errors import BrokerClosed, BrokerError
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone
 
-from .declarations import Plan, has_exchange, is_group_queue
+from .declarations import TopologyPlan, has_exchange, is_group_queue
 
-_LOCKED = 405  # the queue is exclusive to another connection
+_RESOURCE_LOCKED = 405  # the queue is exclusive to another connection
 
 
-async def subscriber_warning(supervisor: ConnectionSupervisor, plan: Plan) -> str | None:
+async def subscriber_warning(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> str | None:
     """Return a warning if a subscriber may miss the messages to its name. Call it before the plan is declared."""
     if plan.declare == "off":
         return None
@@ -36,17 +36,17 @@ async def subscriber_warning(supervisor: ConnectionSupervisor, plan: Plan) -> st
         return None
     if plan.declare == "passive" and not await _was_subscribed(supervisor, name):
         return None
-    return f"{plan.where}: {_shadowed(name)}"
+    return f"{plan.where}: {_shadowed_queue_text(name)}"
 
 
 async def publisher_warning(supervisor: ConnectionSupervisor, name: str) -> str | None:
     """Return a warning if the exchange `name` seems to be streamfw's, and hides a queue of another client."""
     if await _has_foreign_queue(supervisor, name) and await _was_subscribed(supervisor, name):
-        return _shadowed(name)
+        return _shadowed_queue_text(name)
     return None
 
 
-def _shadowed(name: str) -> str:
+def _shadowed_queue_text(name: str) -> str:
     return (
         f"streamfw's publishes to {name!r} go to the exchange of that name, and not to the queue {name!r}. If a plain "
         f"@subscriber({name!r}) has left the exchange behind, subscribe to RabbitQueue({name!r}) instead, and delete "
@@ -67,6 +67,6 @@ async def _has_foreign_queue(supervisor: ConnectionSupervisor, name: str) -> boo
     except BrokerClosed:
         raise
     except BrokerError as error:
-        if not isinstance(error, ChannelGone) or error.closed.code != _LOCKED:
+        if not isinstance(error, ChannelGone) or error.closed.code != _RESOURCE_LOCKED:
             return False
     return not await has_exchange(supervisor, f"{name}.kept") and not await is_group_queue(supervisor, name)

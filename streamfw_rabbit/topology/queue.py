@@ -12,7 +12,7 @@ from streamfw.broker import Route
 from streamfw.brokerkit.option_errors import near
 from streamfw.deprecated.members import renamed_method
 from streamfw_rabbit.amqp.channel import FieldValue
-from streamfw_rabbit.settings import LEAST_LIMIT, Declare
+from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT, Declare
 
 from .bindings import routes_of
 from .exchange import Binding, Exchange
@@ -23,12 +23,12 @@ Overflow: TypeAlias = Literal["drop-head", "reject-publish", "reject-publish-dlx
 Strategy: TypeAlias = Literal["at-least-once", "at-most-once"]
 KeyFrom: TypeAlias = Literal["header", "routing_key"]
 
-QUORUM_HIGHEST: Final = 31
-EXCHANGE_NAME: Final = 127
-QUEUE_NAME: Final = 255
+MAX_QUORUM_PRIORITY: Final = 31
+MAX_EXCHANGE_NAME_LENGTH: Final = 127
+MAX_QUEUE_NAME_LENGTH: Final = 255
 EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 # The characters that pamqp allows in declarations.
-_LEGAL: Final = re.compile(r"[a-zA-Z0-9-_.:@#,/+ ]*")
+_LEGAL_NAME: Final = re.compile(r"[a-zA-Z0-9-_.:@#,/+ ]*")
 
 
 @renamed_method("place", "queue_of")
@@ -100,18 +100,20 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     @property
     def lasting(self) -> bool:
-        """Return whether the queue stays without consumers, so that messages may come back to it later."""
+        """Whether the queue stays without consumers, so that messages may come back to it later."""
         return self.durable and not self.exclusive and not self.auto_delete and self.expires is None
 
     def bindings(self) -> list[Binding]:
         """Return the bindings. Raises `ValueError` if one is invalid."""
-        own = _exchange(self.exchange) if self.exchange is not None else None
-        given = [self.bind] if isinstance(self.bind, str) else list(self.bind)
-        if not given and own is not None:
-            if own.type not in ("fanout", "headers"):
-                raise ValueError(f"exchange={own.name!r} without bind=: a {own.type} exchange needs keys")
-            return [Binding(own)]
-        return [_binding(one, own) for one in given]
+        default_exchange = _to_exchange(self.exchange) if self.exchange is not None else None
+        entries = [self.bind] if isinstance(self.bind, str) else list(self.bind)
+        if not entries and default_exchange is not None:
+            if default_exchange.type not in ("fanout", "headers"):
+                raise ValueError(
+                    f"exchange={default_exchange.name!r} without bind=: a {default_exchange.type} exchange needs keys"
+                )
+            return [Binding(default_exchange)]
+        return [_to_binding(entry, default_exchange) for entry in entries]
 
     def queue_of(self, group: str) -> str:
         """See `streamfw.broker.NamesQueue`: the queue, for all groups."""
@@ -119,25 +121,25 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def route(self, name: str) -> Route | None:
         """See `streamfw.broker.Routed`: the bound exchanges lead to this queue."""
-        if found := self.mistakes(dead_letter=False):
-            raise ValueError("; ".join(found))
+        if mistakes := self.mistakes(dead_letter=False):
+            raise ValueError("; ".join(mistakes))
         return routes_of(self.bindings()).get(name)
 
     def queue_arguments(self, delivery_limit: int, ordered: bool, dead_letter: str | None) -> dict[str, FieldValue]:
         """Return the arguments for declaring the queue. `dead_letter`: the exchange for dead letters that the server
         creates."""
-        found: dict[str, FieldValue] = {"x-queue-type": self.type}
+        arguments: dict[str, FieldValue] = {"x-queue-type": self.type}
         if dead_letter is not None:
-            found["x-dead-letter-exchange"] = dead_letter
+            arguments["x-dead-letter-exchange"] = dead_letter
         if self.type == "quorum":
-            found["x-delivery-limit"] = self.delivery_limit or delivery_limit
+            arguments["x-delivery-limit"] = self.delivery_limit or delivery_limit
             if dead_letter is not None and (strategy := self.dead_letter_strategy or "at-least-once"):
-                found["x-dead-letter-strategy"] = strategy
+                arguments["x-dead-letter-strategy"] = strategy
                 if strategy == "at-least-once":
-                    found["x-overflow"] = "reject-publish"
+                    arguments["x-overflow"] = "reject-publish"
         if ordered or self.single_active:
-            found["x-single-active-consumer"] = True
-        own = {
+            arguments["x-single-active-consumer"] = True
+        from_options = {
             "x-max-length": self.max_length,
             "x-max-length-bytes": self.max_bytes,
             "x-overflow": self.overflow,
@@ -145,28 +147,32 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             "x-expires": _milliseconds(self.expires),
             "x-max-priority": self.priorities if self.type == "classic" else None,
         }
-        return found | {name: value for name, value in own.items() if value is not None} | dict(self.arguments)
+        return (
+            arguments
+            | {name: value for name, value in from_options.items() if value is not None}
+            | dict(self.arguments)
+        )
 
     def mistakes(self, dead_letter: bool) -> list[str]:
         """Return what is wrong with these options, as sentences. `dead_letter`: whether the subscriber has dead
         letters."""
-        given: object = self.type
-        if given not in get_args(QueueType):
-            return [f"RabbitQueue(type={given!r}): one of {', '.join(get_args(QueueType))} is needed"]
-        if found := list(type_mistakes(self)):
-            return found
-        found = [*self._name_mistakes(), *self._choice_mistakes(), *self._number_mistakes()]
-        found += self._quorum_mistakes(dead_letter) if self.type == "quorum" else self._classic_mistakes()
-        found += self._argument_mistakes()
+        queue_type: object = self.type
+        if queue_type not in get_args(QueueType):
+            return [f"RabbitQueue(type={queue_type!r}): one of {', '.join(get_args(QueueType))} is needed"]
+        if mistakes := list(type_mistakes(self)):
+            return mistakes
+        mistakes = [*self._name_mistakes(), *self._choice_mistakes(), *self._number_mistakes()]
+        mistakes += self._quorum_mistakes(dead_letter) if self.type == "quorum" else self._classic_mistakes()
+        mistakes += self._argument_mistakes()
         try:
             for binding in self.bindings():
-                found += binding_mistakes(binding)
+                mistakes += binding_mistakes(binding)
         except ValueError as error:
-            found.append(f"RabbitQueue(bind=..): {error}")
-        return found
+            mistakes.append(f"RabbitQueue(bind=..): {error}")
+        return mistakes
 
     def _name_mistakes(self) -> Iterable[str]:
-        if (mistake := name_mistake(self.name, QUEUE_NAME)) is not None:
+        if (mistake := name_mistake(self.name, MAX_QUEUE_NAME_LENGTH)) is not None:
             yield f"RabbitQueue({self.name!r}): {mistake}"
         elif self.declare in (None, "declare") and self.name.startswith("amq."):
             yield f"RabbitQueue({self.name!r}): names that begin with 'amq.' are the server's own"
@@ -178,9 +184,9 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             ("declare", Declare, self.declare),
             ("key", KeyFrom, self.key),
         )
-        for option, known, value in choices:
-            if value not in get_args(known) and not (value is None and option != "key"):
-                yield f"RabbitQueue({option}={value!r}): one of {', '.join(get_args(known))} is needed"
+        for option, literal, value in choices:
+            if value not in get_args(literal) and not (value is None and option != "key"):
+                yield f"RabbitQueue({option}={value!r}): one of {', '.join(get_args(literal))} is needed"
 
     def _number_mistakes(self) -> Iterable[str]:
         for option, low, high in (
@@ -195,22 +201,23 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
                 yield f"RabbitQueue({option}={value!r}): a whole number from {low} to {high} is needed"
         for option in ("message_ttl", "expires"):
             seconds: object = getattr(self, option)
-            least = 0.001 if option == "expires" else 0
-            if seconds is not None and (not isinstance(seconds, int | float) or not least <= seconds < 2**32 / 1000):
+            minimum = 0.001 if option == "expires" else 0
+            if seconds is not None and (not isinstance(seconds, int | float) or not minimum <= seconds < 2**32 / 1000):
                 yield f"RabbitQueue({option}={seconds!r}): seconds, at most 49 days, are needed"
 
     def _quorum_mistakes(self, dead_letter: bool) -> Iterable[str]:
         if not self.durable or self.exclusive or self.auto_delete:
             yield "RabbitQueue(..): a quorum queue is durable, not exclusive and not auto_delete; or say type='classic'"
         priorities: object = self.priorities
-        if isinstance(priorities, int) and QUORUM_HIGHEST < priorities <= 255:
-            yield f"RabbitQueue(priorities={priorities}): the highest of a quorum queue is {QUORUM_HIGHEST}"
+        if isinstance(priorities, int) and MAX_QUORUM_PRIORITY < priorities <= 255:
+            yield f"RabbitQueue(priorities={priorities}): the highest of a quorum queue is {MAX_QUORUM_PRIORITY}"
         if self.overflow == "reject-publish-dlx":
             yield "RabbitQueue(overflow='reject-publish-dlx'): a quorum queue ignores it; say 'reject-publish'"
         limit: object = self.delivery_limit
-        if limit is not None and (not isinstance(limit, int) or not LEAST_LIMIT <= limit < 2**31):
+        if limit is not None and (not isinstance(limit, int) or not MIN_DELIVERY_LIMIT <= limit < 2**31):
             yield (
-                f"RabbitQueue(delivery_limit={limit!r}): {LEAST_LIMIT} at least: a lost connection counts, also for "
+                f"RabbitQueue(delivery_limit={limit!r}): {MIN_DELIVERY_LIMIT} at least: a lost connection counts, also "
+                "for "
                 "messages that only waited in the process"
             )
         if dead_letter and self.overflow == "drop-head" and self.dead_letter_strategy != "at-most-once":
@@ -227,13 +234,13 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             yield "RabbitQueue(consumer_priority=..): with single_active= only a quorum queue heeds it"
 
     def _argument_mistakes(self) -> Iterable[str]:
-        yield from (f"RabbitQueue(arguments=..): {told}" for told in argument_mistakes(self.type, self.arguments))
-        for argument, option in _OPTIONS.items():
+        yield from (f"RabbitQueue(arguments=..): {text}" for text in argument_mistakes(self.type, self.arguments))
+        for argument, option in _OPTION_BY_ARGUMENT.items():
             if argument in self.arguments:
                 yield f"RabbitQueue(arguments=..): {argument} is said by {option}"
 
 
-_OPTIONS: Final = {
+_OPTION_BY_ARGUMENT: Final = {
     "x-queue-type": "type=",
     "x-delivery-limit": "delivery_limit=",
     "x-dead-letter-exchange": "dead_letter= of the subscriber",
@@ -249,12 +256,14 @@ _OPTIONS: Final = {
 
 
 def type_mistakes(source: object, fields: Iterable[str] | None = None) -> Iterable[str]:
-    """Return which fields (None: all) have a value of the wrong type. Without this check, the other checks could
-    fail."""
-    for field, (needed, fits) in _TYPES.items():
+    """Yield a sentence for each of `fields` (None: all) whose value has the wrong type.
+
+    Without this check, the other checks could fail.
+    """
+    for field, (requirement, is_valid) in _TYPE_CHECKS.items():
         value: object = getattr(source, field, _ABSENT)
-        if value is not _ABSENT and (fields is None or field in fields) and not fits(value):
-            yield f"{type(source).__name__}({field}={value!r}): {needed}"
+        if value is not _ABSENT and (fields is None or field in fields) and not is_valid(value):
+            yield f"{type(source).__name__}({field}={value!r}): {requirement}"
 
 
 def _is_flag(value: object) -> bool:
@@ -266,7 +275,8 @@ def _is_table(value: object) -> bool:
 
 
 _ABSENT: Final = object()
-_TYPES: Final[Mapping[str, tuple[str, Callable[[object], bool]]]] = {
+# Field -> the text for a wrong value, and the function that checks it.
+_TYPE_CHECKS: Final[Mapping[str, tuple[str, Callable[[object], bool]]]] = {
     "name": ("text is needed", lambda value: isinstance(value, str)),
     "bind": (
         "a key, or a list of keys and of (exchange, key) and (exchange, key, arguments), is needed",
@@ -283,41 +293,47 @@ def _milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else round(seconds * 1000)
 
 
-def _exchange(given: object) -> Exchange:
-    if isinstance(given, Exchange):
-        return given
-    if isinstance(given, str):
-        return Exchange(given, declare="off")
-    if type(given).__name__.endswith("Exchange"):
-        package = type(given).__module__.partition(".")[0]
-        raise ValueError(f"this {type(given).__name__} is the class of {package}: use streamfw_rabbit.Exchange")
-    raise ValueError(f"{given!r} is no Exchange, nor the name of one")
+def _to_exchange(value: object) -> Exchange:
+    """Return the `Exchange` that a user has given or named. Raises `ValueError` for anything else."""
+    if isinstance(value, Exchange):
+        return value
+    if isinstance(value, str):
+        return Exchange(value, declare="off")
+    if type(value).__name__.endswith("Exchange"):
+        package = type(value).__module__.partition(".")[0]
+        raise ValueError(f"this {type(value).__name__} is the class of {package}: use streamfw_rabbit.Exchange")
+    raise ValueError(f"{value!r} is no Exchange, nor the name of one")
 
 
-def _binding(given: object, own: Exchange | None) -> Binding:
-    if isinstance(given, str):
-        if own is None:
-            raise ValueError(f"{given!r} is a key: say of which exchange=, or give a pair (exchange, key)")
-        return Binding(own, given)
-    if isinstance(given, tuple) and len(given) in (2, 3) and isinstance(given[1], str):
-        arguments = given[2] if len(given) == 3 else {}
+def _to_binding(entry: object, default_exchange: Exchange | None) -> Binding:
+    """Return the `Binding` for an entry of ``bind=``. A bare key belongs to `default_exchange`. Raises `ValueError`."""
+    if isinstance(entry, str):
+        if default_exchange is None:
+            raise ValueError(f"{entry!r} is a key: say of which exchange=, or give a pair (exchange, key)")
+        return Binding(default_exchange, entry)
+    if isinstance(entry, tuple) and len(entry) in (2, 3) and isinstance(entry[1], str):
+        arguments = entry[2] if len(entry) == 3 else {}
         if _is_table(arguments):
-            return Binding(_exchange(given[0]), given[1], arguments)
-    raise ValueError(f"{given!r} is neither a key nor (exchange, key) nor (exchange, key, arguments)")
+            return Binding(_to_exchange(entry[0]), entry[1], arguments)
+    raise ValueError(f"{entry!r} is neither a key nor (exchange, key) nor (exchange, key, arguments)")
 
 
 def binding_mistakes(binding: Binding) -> Iterable[str]:
     """Yield what is wrong with a binding or its exchange."""
     exchange = binding.exchange
-    if found := list(type_mistakes(exchange)):
-        yield from found
+    if mistakes := list(type_mistakes(exchange)):
+        yield from mistakes
         return
-    kind: object = exchange.type
-    if not isinstance(kind, str) or not (kind in EXCHANGE_TYPES or kind.startswith("x-")):
-        hint = near(kind, EXCHANGE_TYPES) if isinstance(kind, str) else f"; known are {', '.join(EXCHANGE_TYPES)}"
-        said = f"Exchange({exchange.name!r}, type={kind!r})"
-        yield f"{said}: there is no such type, and those of plugins begin with 'x-'{hint}"
-    if (mistake := name_mistake(exchange.name, EXCHANGE_NAME)) is not None:
+    exchange_type: object = exchange.type
+    if not isinstance(exchange_type, str) or not (exchange_type in EXCHANGE_TYPES or exchange_type.startswith("x-")):
+        hint = (
+            near(exchange_type, EXCHANGE_TYPES)
+            if isinstance(exchange_type, str)
+            else f"; known are {', '.join(EXCHANGE_TYPES)}"
+        )
+        subject = f"Exchange({exchange.name!r}, type={exchange_type!r})"
+        yield f"{subject}: there is no such type, and those of plugins begin with 'x-'{hint}"
+    if (mistake := name_mistake(exchange.name, MAX_EXCHANGE_NAME_LENGTH)) is not None:
         yield f"Exchange({exchange.name!r}): {mistake}"
     if exchange.declare is not None and exchange.declare not in get_args(Declare):
         yield f"Exchange(declare={exchange.declare!r}): one of {', '.join(get_args(Declare))} is needed"
@@ -325,12 +341,12 @@ def binding_mistakes(binding: Binding) -> Iterable[str]:
         yield f"RabbitQueue(bind=..): the key {binding.key[:40]!r}.. is longer than 255 bytes"
 
 
-def name_mistake(name: str, longest: int) -> str | None:
-    """Return what is wrong with the name of a queue or exchange, or None. `longest`: the limit in characters."""
+def name_mistake(name: str, max_length: int) -> str | None:
+    """Return what is wrong with the name of a queue or exchange, or None. `max_length`: the limit in characters."""
     if not name:
         return "the name is empty"
-    if len(name) > longest:
-        return f"the name has {len(name)} characters, and {longest} is the most"
-    if not _LEGAL.fullmatch(name):
+    if len(name) > max_length:
+        return f"the name has {len(name)} characters, and {max_length} is the most"
+    if not _LEGAL_NAME.fullmatch(name):
         return "a name has letters, digits, spaces and -_.:@#,/+ only (the rule of the AMQP library)"
     return None

@@ -14,7 +14,7 @@ from streamfw.errors import BrokerRefused
 
 Version: TypeAlias = "tuple[int, ...]"
 
-OLDEST: Final[Version] = (3, 10)
+OLDEST_SUPPORTED: Final[Version] = (3, 10)
 """The oldest supported version. It has quorum queues with message TTLs and at-least-once dead-lettering."""
 
 QUORUM_PRIORITIES: Final[Version] = (4, 3)
@@ -91,35 +91,39 @@ QUEUE_ARGUMENTS: Final[Mapping[str, Mapping[str, Version]]] = {
 """The arguments that have an effect, by queue type, and the first version that supports them."""
 
 
-def shown(version: Version) -> str:
+def format_version(version: Version) -> str:
     """Return a version as text."""
     return ".".join(map(str, version)) or "another product, or does not tell its version"
 
 
-def require(server: Version, least: Version, what: str) -> None:
-    """Raise `BrokerRefused` if `server` is older than `least`. `what` names the feature.
+def require_version(server: Version, minimum: Version, feature: str) -> None:
+    """Raise `BrokerRefused` if `server` is older than `minimum`. `feature` names the feature.
 
-    A server without a known version of RabbitMQ, such as LavinMQ, counts as `OLDEST`.
+    A server without a known version of RabbitMQ, such as LavinMQ, counts as `OLDEST_SUPPORTED`.
     """
-    if (server or OLDEST) < least:
-        raise BrokerRefused(f"{what} needs RabbitMQ {shown(least)} or later; the server is {shown(server)}")
+    if (server or OLDEST_SUPPORTED) < minimum:
+        raise BrokerRefused(
+            f"{feature} needs RabbitMQ {format_version(minimum)} or later; the server is {format_version(server)}"
+        )
 
 
-def require_arguments(server: Version, kind: str, arguments: Iterable[str], where: str) -> None:
-    """Call `require` for each argument of a queue."""
-    known = QUEUE_ARGUMENTS[kind]
+def require_arguments(server: Version, queue_type: str, arguments: Iterable[str], where: str) -> None:
+    """Call `require_version` for each argument of a queue."""
+    supported = QUEUE_ARGUMENTS[queue_type]
     for name in arguments:
-        require(server, known.get(name, _ALWAYS), f"{where}: the argument {name}")
+        require_version(server, supported.get(name, _ALWAYS), f"{where}: the argument {name}")
 
 
-def argument_mistakes(kind: str, arguments: Iterable[str]) -> Iterable[str]:
+def argument_mistakes(queue_type: str, arguments: Iterable[str]) -> Iterable[str]:
     """Yield what is wrong with the arguments of a queue, as ends of sentences."""
-    known = QUEUE_ARGUMENTS[kind]
+    supported = QUEUE_ARGUMENTS[queue_type]
     for name in arguments:
-        if name in known or not name.startswith("x-"):
+        if name in supported or not name.startswith("x-"):
             continue
-        others = [other for other, names in QUEUE_ARGUMENTS.items() if name in names]
-        if others:
-            yield f"{name} is for a {' or '.join(others)} queue; a {kind} queue has no such argument"
+        other_types = [other for other, names in QUEUE_ARGUMENTS.items() if name in names]
+        if other_types:
+            yield f"{name} is for a {' or '.join(other_types)} queue; a {queue_type} queue has no such argument"
         else:
-            yield f"{name} is no argument of a {kind} queue, and the server would ignore it{near(name, known)}"
+            yield (
+                f"{name} is no argument of a {queue_type} queue, and the server would ignore it{near(name, supported)}"
+            )

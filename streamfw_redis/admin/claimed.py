@@ -1,17 +1,17 @@
-"""The entries that the consumers of a group have taken."""
+"""Lists the entries that the consumers of a group have claimed, for commands that show them."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from streamfw.message import Message
-from streamfw_redis.client import Client, Script
+from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import message_of, raw, script_keys
+from streamfw_redis.layout import message_of, script_keys, to_bytes
 
-_MOST: Final = 200  # entries of one reading, because the server copies their bodies and does nothing else meanwhile
+_MAX_ENTRIES: Final = 200  # of one script, because the server copies their bodies and does nothing else meanwhile
 # Argument: the limit. Returns for each entry its id, its fields with an empty body, and its count of deliveries.
-_LIST: Final = Script(
+_LIST_CLAIMED: Final = Script(
     GROUP_LUA
     + """
 local found = {}
@@ -31,11 +31,13 @@ return found
 )
 
 
-async def claimed(client: Client, name: str, group: str, limit: int) -> list[Message]:
-    """See `streamfw.observe.groups.ListsClaims`."""
-    found = []
-    for entry_id, fields, count in await client.run(_LIST, script_keys(name, group), raw(group), "", min(limit, _MOST)):
+async def claimed(client: RedisClient, name: str, group: str, limit: int) -> list[Message]:
+    """Return the first claimed messages of a group, without bodies; see `streamfw.observe.groups.ListsClaims`."""
+    messages = []
+    for entry_id, fields, delivery_count in await client.run(
+        _LIST_CLAIMED, script_keys(name, group), to_bytes(group), "", min(limit, _MAX_ENTRIES)
+    ):
         message = message_of(name, entry_id, fields)
-        message.attempt += max(0, count - 1)
-        found.append(message)
-    return found
+        message.attempt += max(0, delivery_count - 1)
+        messages.append(message)
+    return messages

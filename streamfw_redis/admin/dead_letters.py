@@ -1,4 +1,4 @@
-"""Dead letters, which are the entries of a stream."""
+"""Lists, requeues and purges dead letters, which are the entries of a stream."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from typing import Final
 from streamfw.contracts.administration import LETTERS_PER_PAGE, DeadLetters
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
-from streamfw_redis.client import Client, Script
-from streamfw_redis.layout import fields_of, group_keys, message_of, raw
+from streamfw_redis.client import RedisClient, Script
+from streamfw_redis.layout import fields_of, group_keys, message_of, to_bytes
 
-from .queues import entries
+from .queues import scan_entries
 
-# Moves a letter to its group's own stream. Returns 1, 0 if the letter is gone, or nil if the group is.
+# Moves a dead letter to its group's own stream. Keys: both streams. Arguments: the group, the entry's id, and the
+# fields of the copy. Returns 1, 0 if the dead letter is gone, or nil if the group is.
 _REQUEUE: Final = Script(
     """
 if not group_of(KEYS[2], ARGV[1]) then return nil end
@@ -27,28 +28,31 @@ return call('XDEL', KEYS[1], ARGV[2])
 
 
 class RedisDeadLetters(DeadLetters):
-    """See `DeadLetters`."""
+    """The `DeadLetters` in one stream. A requeue goes to the *own stream* of the group, which no other group reads."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: RedisClient, name: str) -> None:
         self._client = client
         self._name = name
-        self._key = raw(name)
+        self._key = to_bytes(name)
 
-    async def _letters(self, ids: Sequence[str] | None, most: float = math.inf) -> AsyncIterator[tuple[bytes, Message]]:
-        wanted = None if ids is None else set(ids)
-        async for entry_id, fields in entries(self._client, self._key, b"0-0", most):
-            letter = message_of(self._name, entry_id, fields)
-            if wanted is None or letter.message_id in wanted:
-                yield entry_id, letter
+    async def _scan(self, ids: Sequence[str] | None, limit: float = math.inf) -> AsyncIterator[tuple[bytes, Message]]:
+        """Yield the entry id and the message of each dead letter among the first `limit` that has one of `ids`, if
+        given.
+        """
+        wanted_ids = None if ids is None else set(ids)
+        async for entry_id, fields in scan_entries(self._client, self._key, b"0-0", limit):
+            dead_letter = message_of(self._name, entry_id, fields)
+            if wanted_ids is None or dead_letter.message_id in wanted_ids:
+                yield entry_id, dead_letter
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
-        return [letter async for _, letter in self._letters(None, limit)]
+        return [dead_letter async for _, dead_letter in self._scan(None, limit)]
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
         page = []
-        async for _, letter in self._letters(None):
-            page.append(letter)
+        async for _, dead_letter in self._scan(None):
+            page.append(dead_letter)
             if len(page) == LETTERS_PER_PAGE:
                 yield page
                 page = []
@@ -56,27 +60,28 @@ class RedisDeadLetters(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`."""
-        done = 0
-        left = 0
-        async for entry_id, letter in self._letters(message_ids):
-            group = letter.headers.get(ORIGIN_GROUP, "")
-            keys = (self._key, group_keys(letter.headers.get(ORIGIN, ""), group)[1])
-            letter.timestamp = time.time()  # its age starts again
-            fields = fields_of(letter, letter.body, original_headers(letter.headers))
-            moved = await self._client.run(_REQUEUE, keys, raw(group), entry_id, *fields)
-            done = done + (moved or 0)
-            left = left + (moved is None)
-        if left:
+        requeued = 0
+        not_requeued = 0
+        async for entry_id, dead_letter in self._scan(message_ids):
+            group = dead_letter.headers.get(ORIGIN_GROUP, "")
+            keys = (self._key, group_keys(dead_letter.headers.get(ORIGIN, ""), group)[1])
+            dead_letter.timestamp = time.time()  # its age starts again
+            fields = fields_of(dead_letter, dead_letter.body, original_headers(dead_letter.headers))
+            moved = await self._client.run(_REQUEUE, keys, to_bytes(group), entry_id, *fields)
+            requeued = requeued + (moved or 0)
+            not_requeued = not_requeued + (moved is None)
+        if not_requeued:
             raise NotPutBack(
-                f"{left} dead letters stay at {self._name!r}, because they came from a channel, from a group that was "
+                f"{not_requeued} dead letters stay at {self._name!r}, because they came from a channel, from a group "
+                "that was "
                 "removed, or from another client; purge them, or publish them again, which reaches every group",
-                done,
+                requeued,
             )
-        return done
+        return requeued
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.purge`."""
         key = self._client.key(self._key)
         if message_ids is None:
             return int(await self._client.call("XTRIM", key, "MAXLEN", 0))
-        return sum([await self._client.call("XDEL", key, one) async for one, _ in self._letters(message_ids)])
+        return sum([await self._client.call("XDEL", key, entry_id) async for entry_id, _ in self._scan(message_ids)])

@@ -6,7 +6,8 @@ Theory of operation
     messages. Those become delayed messages of each other group's own stream.
 
     The retry of an ordered source waits in its process, and is pending. So are the entries behind it. They are removed
-    if their pause is long enough for the process to hear of that; see `discard_watch`.
+    if their delay is long enough for the process to learn of that; see `discard_watch`. `consume.scripts` explains the
+    Lua helpers. A stream's *number* is 1 for the shared stream, and 2 for the group's own.
 """
 
 from __future__ import annotations
@@ -18,21 +19,30 @@ import msgspec
 
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Portion, Removal
-from streamfw_redis.client import Argument, Client, Script
+from streamfw_redis.client import Argument, RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import LATER, content_of, fields_of, group_keys, message_of, raw, script_keys, text
+from streamfw_redis.layout import (
+    LATER_PREFIX,
+    fields_of,
+    group_keys,
+    message_of,
+    parse_entry,
+    script_keys,
+    to_bytes,
+    to_text,
+)
 
-from .discard_watch import NOTICE, discarded_key
-from .queues import entries
+from .discard_watch import DROP_WITHIN_SECONDS, discarded_key
+from .queues import scan_entries
 
-_PAGE: Final = 200  # entries of one script, during which the server does nothing else
-_SEARCHED: Final = 100_000  # unread entries among which one is looked for, because those before it become pending
+_PAGE_SIZE: Final = 200  # entries of one script, during which the server does nothing else
+_MAX_SEARCHED: Final = 100_000  # unread entries among which one is searched, because those before it become pending
 
 # Further keys: the discarded ids, the dead letters, and more. Arguments: whether to trim, whether to take claimed
 # entries, the number of fields of a dead letter, those fields, and from `ITEMS` on the script's own.
-_LUA: Final = (
+_REMOVAL_LUA: Final = (
     GROUP_LUA
-    + f"local NOTICE = {round(NOTICE * 1000)}"
+    + f"local NOTICE = {round(DROP_WITHIN_SECONDS * 1000)}"
     + """
 local DISCARDED, DEAD, ITEMS = KEYS[10], KEYS[11], 6 + ARGV[5]
 local function bury()  -- before the removal, because it may fail
@@ -48,7 +58,7 @@ end
 """
 )
 # Returns the groups of the name, and for each stream the group's last read id and the last id.
-_SURVEY: Final = Script(
+_GROUPS_AND_POSITIONS: Final = Script(
     GROUP_LUA
     + """
 local groups, places = {}, {}
@@ -63,8 +73,8 @@ return {groups, places}
 )
 # Arguments: the stream's number, a last id, a count, and whether the entries stay. Reads entries up to that id, and
 # returns them. Those that stay are released.
-_READ: Final = Script(
-    _LUA
+_READ_UNREAD: Final = Script(
+    _REMOVAL_LUA
     + """
 local stream, stay = streams[tonumber(ARGV[ITEMS])], ARGV[ITEMS + 3] == '1'
 local one = group_of(stream, group)
@@ -80,10 +90,10 @@ end
 return found
 """
 )
-# Arguments: the stream's number, the id to begin after, and a count. Returns for each pending entry its id, its fields,
+# Arguments: the stream's number, the id to start after, and a count. Returns for each pending entry its id, its fields,
 # its attempts, its last error, and whether it waits for a retry.
-_PENDING: Final = Script(
-    _LUA
+_LIST_PENDING: Final = Script(
+    _REMOVAL_LUA
     + """
 local stream, found = streams[tonumber(ARGV[ITEMS])], {}
 for i, pending in ipairs(pcall('XPENDING', stream, group, '(' .. ARGV[ITEMS + 1], '+', ARGV[ITEMS + 2])) do
@@ -98,7 +108,7 @@ return found
 )
 # Arguments: ids of pending entries. Returns those that were removed, and the number of those that a worker has.
 _ACKNOWLEDGE: Final = Script(
-    _LUA
+    _REMOVAL_LUA
     + """
 local gone, claimed = {}, 0
 for i = ITEMS, #ARGV do
@@ -131,7 +141,7 @@ return {gone, claimed}
 # Arguments: the stream's number, and delayed messages. Each goes to the further keys instead. Returns 1 for each that
 # was still there.
 _UNSCHEDULE: Final = Script(
-    _LUA
+    _REMOVAL_LUA
     + """
 local later, gone = LATER[streams[tonumber(ARGV[ITEMS])]], {}
 for i = ITEMS + 1, #ARGV do
@@ -147,23 +157,27 @@ return gone
 """
 )
 # Arguments: ids. Deletes entries of a stream that still has no group. Returns 1 for each that was there.
-_DELETE: Final = Script(
-    _LUA
+_DELETE_ENTRIES: Final = Script(
+    _REMOVAL_LUA
     + """
 local gone, unread = {}, #groups_of(STREAM) == 0
 for i = ITEMS, #ARGV do table.insert(gone, unread and call('XDEL', STREAM, ARGV[i]) or 0) end
 return gone
 """
 )
-# Argument: a delayed message. Returns its fields.
-_UNPACK: Final = Script(
+# Arguments: delayed messages, as members of their sorted set. Returns the fields of each.
+_UNPACK_DELAYED: Final = Script(
     "local found = {}\nfor i, one in ipairs(ARGV) do found[i] = cmsgpack.unpack(one:sub(17)) end\nreturn found",
     flags="no-writes",
 )
 
 
-class _Found(msgspec.Struct):
-    """A message that the removal takes. `place`: its id in a stream, or its member of a sorted set."""
+class _Match(msgspec.Struct):
+    """A message that the removal takes.
+
+    - `place`: its id in a stream, or its member of a sorted set.
+    - `letter`: the fields of its dead letter, if the removal makes one.
+    """
 
     place: bytes
     message_id: str
@@ -174,7 +188,7 @@ class _Found(msgspec.Struct):
 class GroupRemoval:
     """One removal; see `Discarding.remove`. `trim`: whether finished entries are deleted."""
 
-    def __init__(self, client: Client, subscription: Subscription, removal: Removal, trim: bool) -> None:
+    def __init__(self, client: RedisClient, subscription: Subscription, removal: Removal, trim: bool) -> None:
         self._client = client
         self._subscription = subscription
         self._removal = removal
@@ -184,110 +198,125 @@ class GroupRemoval:
         self._keys = script_keys(self._name, self._group)
 
     async def portions(self) -> AsyncIterator[Portion]:
-        """Remove the messages, in the direction in which they move."""
-        groups, places = await self._client.run(_SURVEY, self._keys, raw(self._group), "")
-        if raw(self._group) not in (groups or [b""]):
+        """Remove the messages in the order in which they move on: delayed, unread, and then pending ones."""
+        groups, positions = await self._client.run(_GROUPS_AND_POSITIONS, self._keys, to_bytes(self._group), "")
+        if to_bytes(self._group) not in (groups or [b""]):
             return
-        others = [group_keys(self._name, text(one))[1] for one in groups if one != raw(self._group)]
-        steps = [self._delayed(1, others), self._delayed(2, ())]
+        other_streams = [
+            group_keys(self._name, to_text(group))[1] for group in groups if group != to_bytes(self._group)
+        ]
+        stages = [self._remove_delayed(1, other_streams), self._remove_delayed(2, ())]
         if groups:
-            steps += [self._unread(number, *place) for number, place in enumerate(places, 1)]
-            steps.append(self._pending())
+            stages += [
+                self._remove_unread(stream_number, *position) for stream_number, position in enumerate(positions, 1)
+            ]
+            stages.append(self._remove_pending())
         else:
-            steps.append(self._without_group())
-        for step in steps:
-            async for portion in step:
+            stages.append(self._remove_without_group())
+        for stage in stages:
+            async for portion in stage:
                 yield portion
 
-    async def _run(
+    async def _run_script(
         self, script: Script, *items: Argument, letter: Sequence[bytes] = (), keys: Sequence[bytes] = ()
     ) -> Any:
-        dead = raw(self._subscription.dead_letter or self._name)
-        every_key = (*self._keys, discarded_key(self._name, self._group), dead, *keys)
+        """Run a script that begins with `_REMOVAL_LUA`, with the keys and arguments that all of those share."""
+        dead_letter_key = to_bytes(self._subscription.dead_letter or self._name)
+        all_keys = (*self._keys, discarded_key(self._name, self._group), dead_letter_key, *keys)
         flags = int(self._trim), int(self._removal.claimed)
-        return await self._client.run(script, every_key, raw(self._group), "", *flags, len(letter), *letter, *items)
+        return await self._client.run(script, all_keys, to_bytes(self._group), "", *flags, len(letter), *letter, *items)
 
     def _match(
-        self, place: bytes, entry_id: bytes, fields: Sequence[bytes], more: int = 0, why: str = ""
-    ) -> list[_Found]:
-        """Return the message of an entry, if the removal takes it. `more`: its attempts beside those in its fields."""
-        content = content_of(self._name, entry_id, fields)
+        self, place: bytes, entry_id: bytes, fields: Sequence[bytes], extra_attempts: int = 0, last_error: str = ""
+    ) -> list[_Match]:
+        """Return the message of an entry, if the removal takes it.
+
+        `extra_attempts`: its attempts beside those in its fields.
+        """
+        content = parse_entry(self._name, entry_id, fields)
         removal = self._removal
         if not fields or not removal.takes(content.message_id):
             return []
         if removal.letter is None:
-            return [_Found(place, content.message_id)]
-        attempts = content.attempts + more
+            return [_Match(place, content.message_id)]
+        attempts = content.attempts + extra_attempts
         message = message_of(self._name, entry_id, fields)
-        headers = removal.letter_headers(self._subscription, content.headers, attempts, why or content.error)
-        return [_Found(place, content.message_id, fields_of(message, content.body, headers))]
+        headers = removal.letter_headers(self._subscription, content.headers, attempts, last_error or content.error)
+        return [_Match(place, content.message_id, fields_of(message, content.body, headers))]
 
-    def _pages(self, found: Sequence[_Found]) -> list[Sequence[_Found]]:
+    def _batches(self, matches: Sequence[_Match]) -> list[Sequence[_Match]]:
         """Divide messages for the scripts, each of which takes one dead letter."""
-        size = _PAGE if self._removal.letter is None else 1
-        return [found[first : first + size] for first in range(0, len(found), size)]
+        size = _PAGE_SIZE if self._removal.letter is None else 1
+        return [matches[first : first + size] for first in range(0, len(matches), size)]
 
-    async def _delayed(self, number: int, others: Sequence[bytes]) -> AsyncIterator[Portion]:
-        """Remove delayed messages of a stream. `others`: the own streams of the groups that share them."""
+    async def _remove_delayed(self, stream_number: int, other_streams: Sequence[bytes]) -> AsyncIterator[Portion]:
+        """Remove delayed messages of a stream. `other_streams`: the own streams of the groups that share them."""
         client = self._client
         cursor = b"0"
-        later = client.key(LATER + self._keys[number - 1])
-        if not (left := await client.call("ZCARD", later)):
+        later_key = client.key(LATER_PREFIX + self._keys[stream_number - 1])
+        if not (count := await client.call("ZCARD", later_key)):
             return
-        if others and await client.call("EXISTS", *map(client.key, others)) < len(others):
-            yield Portion(note=f"{left:,} delayed messages stay, because a group of another program shares them.")
+        if other_streams and await client.call("EXISTS", *map(client.key, other_streams)) < len(other_streams):
+            yield Portion(note=f"{count:,} delayed messages stay, because a group of another program shares them.")
             return
+        # A member begins with its sequence number; later ones stay.
         newest = b"%016d" % int(await client.call("GET", client.key(b"streamfw:sequence")) or 10**15)
         while True:
-            cursor, page = await client.call("ZSCAN", later, cursor, "COUNT", _PAGE)
+            cursor, page = await client.call("ZSCAN", later_key, cursor, "COUNT", _PAGE_SIZE)
             members = [member for member in page[::2] if member[:16] <= newest]
-            contents = await client.run(_UNPACK, (), *members) if members else ()
+            contents = await client.run(_UNPACK_DELAYED, (), *members) if members else ()
             pairs = zip(members, contents, strict=True)
-            for some in self._pages([one for member, fields in pairs for one in self._match(member, b"0-0", fields)]):
-                keys = [LATER + own for own in others]
-                places = [one.place for one in some]
-                gone = await self._run(_UNSCHEDULE, number, *places, letter=some[0].letter, keys=keys)
-                yield Portion([one.message_id for one, was_there in zip(some, gone, strict=True) if was_there])
+            for batch in self._batches(
+                [match for member, fields in pairs for match in self._match(member, b"0-0", fields)]
+            ):
+                keys = [LATER_PREFIX + own for own in other_streams]
+                places = [match.place for match in batch]
+                removed = await self._run_script(_UNSCHEDULE, stream_number, *places, letter=batch[0].letter, keys=keys)
+                yield Portion([match.message_id for match, was_there in zip(batch, removed, strict=True) if was_there])
             if cursor == b"0":
                 return
 
-    async def _unread(self, number: int, after: bytes, last: bytes) -> AsyncIterator[Portion]:
-        """Purge the unread entries of a stream, or make them pending up to the one that is meant."""
+    async def _remove_unread(self, stream_number: int, after: bytes, last: bytes) -> AsyncIterator[Portion]:
+        """Purge the unread entries of a stream, or make them pending up to the one that is to be removed."""
         if self._removal.message_id is None:
-            while page := await self._run(_READ, number, last, _PAGE, 0):
-                yield Portion([content_of(self._name, *entry).message_id for entry in page])
+            while page := await self._run_script(_READ_UNREAD, stream_number, last, _PAGE_SIZE, 0):
+                yield Portion([parse_entry(self._name, *entry).message_id for entry in page])
             return
-        meant = None
+        target_id = None
         searched = 0
-        async for entry_id, fields in entries(self._client, self._keys[number - 1], after, _SEARCHED):
+        async for entry_id, fields in scan_entries(self._client, self._keys[stream_number - 1], after, _MAX_SEARCHED):
             searched += 1
             if self._match(entry_id, entry_id, fields):
-                meant = entry_id
-        while meant is not None and await self._run(_READ, number, meant, _PAGE, 1):
+                target_id = entry_id
+        while target_id is not None and await self._run_script(_READ_UNREAD, stream_number, target_id, _PAGE_SIZE, 1):
             pass
-        if meant is None and searched == _SEARCHED:
-            yield Portion(note=f"Only the first {_SEARCHED:,} unread messages were searched.")
+        if target_id is None and searched == _MAX_SEARCHED:
+            yield Portion(note=f"Only the first {_MAX_SEARCHED:,} unread messages were searched.")
 
-    async def _pending(self) -> AsyncIterator[Portion]:
-        found: list[_Found] = []
-        for number in (1, 2):
+    async def _remove_pending(self) -> AsyncIterator[Portion]:
+        """Remove the pending entries of both streams. Each portion also counts those that a worker keeps."""
+        matches: list[_Match] = []
+        for stream_number in (1, 2):
             after = b"0-0"
-            while page := await self._run(_PENDING, number, after, _PAGE):
-                for place, fields, attempts, why, is_retry in page:
+            while page := await self._run_script(_LIST_PENDING, stream_number, after, _PAGE_SIZE):
+                for place, fields, attempts, last_error, is_retry in page:
                     after = place.lstrip(b"+")
-                    for one in self._match(place, after, fields, attempts, text(why)):
-                        one.is_retry = bool(is_retry)
-                        found.append(one)
-        found.sort(key=lambda one: one.is_retry)  # a retry frees its key, so it goes last
-        for some in self._pages(found):
-            gone, claimed = await self._run(_ACKNOWLEDGE, *[one.place for one in some], letter=some[0].letter)
-            yield Portion([one.message_id for one in some if one.place in gone], claimed=claimed)
+                    for match in self._match(place, after, fields, attempts, to_text(last_error)):
+                        match.is_retry = bool(is_retry)
+                        matches.append(match)
+        matches.sort(key=lambda match: match.is_retry)  # a retry frees its key, so it goes last
+        for batch in self._batches(matches):
+            removed, claimed = await self._run_script(
+                _ACKNOWLEDGE, *[match.place for match in batch], letter=batch[0].letter
+            )
+            yield Portion([match.message_id for match in batch if match.place in removed], claimed=claimed)
 
-    async def _without_group(self) -> AsyncIterator[Portion]:
-        found: list[_Found] = []
+    async def _remove_without_group(self) -> AsyncIterator[Portion]:
+        """Delete entries from a stream that has no group yet."""
+        matches: list[_Match] = []
         if await self._client.call("TYPE", self._client.key(self._keys[0])) in (b"stream", "stream"):
-            async for entry_id, fields in entries(self._client, self._keys[0], b"0-0", float("inf")):
-                found += self._match(entry_id, entry_id, fields)
-        for some in self._pages(found):
-            gone = await self._run(_DELETE, *[one.place for one in some])
-            yield Portion([one.message_id for one, was_there in zip(some, gone, strict=True) if was_there])
+            async for entry_id, fields in scan_entries(self._client, self._keys[0], b"0-0", float("inf")):
+                matches += self._match(entry_id, entry_id, fields)
+        for batch in self._batches(matches):
+            removed = await self._run_script(_DELETE_ENTRIES, *[match.place for match in batch])
+            yield Portion([match.message_id for match, was_there in zip(batch, removed, strict=True) if was_there])

@@ -13,43 +13,43 @@ from urllib.parse import quote
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.contracts.supervisor import Supervisor
-from streamfw_redis.client import Client
-from streamfw_redis.layout import name_mistake, raw, text
+from streamfw_redis.client import RedisClient
+from streamfw_redis.layout import name_mistake, to_bytes, to_text
 from streamfw_redis.slots import hashed_part
 
 _log = logging.getLogger("streamfw.redis")
-_MOST: Final = 100  # names that are looked up, because each takes a connection
+_MAX_NAMES: Final = 100  # that are looked up, because each takes a connection
 
 
 class OutsideStreams:
-    """Looks each name up once, in the background."""
+    """Checks each name once, in the background."""
 
-    def __init__(self, client: Client, tasks: Supervisor) -> None:
+    def __init__(self, client: RedisClient, tasks: Supervisor) -> None:
         self._client = client
         self._tasks = tasks
         self._seen: set[str] = set()
-        self._turn = asyncio.Lock()
+        self._lookup_lock = asyncio.Lock()
 
-    def look_for(self, names: Iterable[str]) -> None:
-        """Begin to look for those of the names that are new."""
+    def check_names(self, names: Iterable[str]) -> None:
+        """Start a check for each of the names that is new."""
         for name in names:
-            if name not in self._seen and len(self._seen) < _MOST and not name.startswith(REPLY_PREFIX):
+            if name not in self._seen and len(self._seen) < _MAX_NAMES and not name.startswith(REPLY_PREFIX):
                 self._seen.add(name)
-                self._tasks.spawn("looking for an outside stream", self._look(name))
+                self._tasks.spawn("looking for an outside stream", self._warn_if_outside(name))
 
-    async def _look(self, name: str) -> None:
+    async def _warn_if_outside(self, name: str) -> None:
         cluster = self._client.cluster
         if cluster is None or name_mistake(name):
             return
-        key = raw(name)
-        ours = self._client.key(key)
-        async with self._turn:
-            if ours == key or await cluster.ask_primary_of(key, "TYPE", key) != b"stream":
+        key = to_bytes(name)
+        our_key = self._client.key(key)
+        async with self._lookup_lock:
+            if our_key == key or await cluster.call_primary_of(key, "TYPE", key) != b"stream":
                 return
         _log.warning(
             "the cluster has a stream %r, but this broker uses the key %r for that name. To share the stream with "
             "other clients, use a broker whose URL has ?hash_tag=%s",
             name,
-            text(ours),
+            to_text(our_key),
             quote(hashed_part(key), safe=":"),
         )

@@ -1,4 +1,8 @@
-"""The status of streams and groups, their waiting messages, and their removal."""
+"""The status of streams and groups, their waiting messages, and the removal of a group.
+
+`layout` lists the keys, and `consume.scripts` explains the Lua helpers and the consumer ``released``. A pending entry
+is *free* if it is released, or if its consumer has died and its lease has expired.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,16 @@ from typing import Final
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import QueueStatus
 from streamfw.message import Message
-from streamfw_redis.client import Client, Script
+from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import message_of, name_mistake, raw, script_keys, text
+from streamfw_redis.layout import message_of, name_mistake, script_keys, to_bytes, to_text
 
-CHANNEL: Final = "(channel)"
+CHANNEL_GROUP: Final = "(channel)"
 """What `queues` shows as the group of a channel."""
-_PAGE: Final = 100
+_PAGE_SIZE: Final = 100
 
 # Returns the groups of a name, or the number of subscribers of a channel.
-_GROUPS: Final = Script(
+_LIST_GROUPS: Final = Script(
     """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 then return call('PUBSUB', 'NUMSUB', name_of(KEYS[1]))[2] end
 local names = {}
@@ -41,8 +45,9 @@ local function free_entries(stream, consumer, most)
 end
 """
 )
-# The server knows no lag after entries were deleted from the middle. Then up to 10,000 are counted.
-_COUNTS: Final = (
+# Counts a group's messages into ``waiting``, ``delayed`` and ``in_work``, and sets ``oldest``. The server knows no lag
+# after entries were deleted from the middle. Then up to 10,000 are counted.
+_COUNTS_LUA: Final = (
     _FREE_LUA
     + """
 local waiting, delayed, in_work, oldest, exact = 0, 0, 0, now, true
@@ -75,7 +80,7 @@ end
 """
 )
 _STATUS: Final = Script(
-    _COUNTS
+    _COUNTS_LUA
     + """
 for _, retry in ipairs(call('ZRANGE', DUE, '(' .. now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000)) do
   local stream, id = place(retry)  -- the retries of an ordered source stay pending; 'k' begins a key
@@ -104,7 +109,7 @@ return {exact and waiting, delayed, in_work, now - oldest, consumers, last and n
     flags="no-writes",
 )
 _WITHDRAW: Final = Script(
-    _COUNTS
+    _COUNTS_LUA
     + """
 local known, others = group_of(STREAM, group), #groups_of(STREAM)
 if known then call('XGROUP', 'DESTROY', STREAM, group); others = others - 1 end
@@ -149,21 +154,23 @@ return {released, after, later}
 )
 
 
-async def entries(client: Client, stream: bytes, after: bytes, most: float) -> AsyncIterator[tuple[bytes, list[bytes]]]:
-    """Yield up to `most` entries behind an id. Those that are added meanwhile are left out."""
+async def scan_entries(
+    client: RedisClient, stream: bytes, after: bytes, limit: float
+) -> AsyncIterator[tuple[bytes, list[bytes]]]:
+    """Yield up to `limit` entries after an id. Those that are added meanwhile are left out."""
     stream = client.key(stream)
     last = await client.call("XREVRANGE", stream, "+", "-", "COUNT", 1)
-    while last and most > 0:
-        page = await client.call("XRANGE", stream, b"(" + after, last[0][0], "COUNT", int(min(most, _PAGE)))
+    while last and limit > 0:
+        page = await client.call("XRANGE", stream, b"(" + after, last[0][0], "COUNT", int(min(limit, _PAGE_SIZE)))
         for after, fields in page:
             yield after, fields
-        most = most - len(page) if page else 0
+        limit = limit - len(page) if page else 0
 
 
-async def status_of(client: Client, name: str, group: str) -> QueueStatus:
+async def status_of(client: RedisClient, name: str, group: str) -> QueueStatus:
     """Return the status of one group."""
     waiting, delayed, in_work, oldest, consumers, unread, crashes, suspect = await client.run(
-        _STATUS, script_keys(name, group), raw(group), ""
+        _STATUS, script_keys(name, group), to_bytes(group), ""
     )
     return QueueStatus(
         name=name, group=group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest / 1000,
@@ -172,39 +179,46 @@ async def status_of(client: Client, name: str, group: str) -> QueueStatus:
     )  # fmt: skip
 
 
-async def queues(client: Client, subscriptions: Sequence[Subscription]) -> list[QueueStatus]:
-    """See `Administration.queues`."""
-    found = []
+async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> list[QueueStatus]:
+    """Return the status of all groups and channels that streamfw knows on the server; see `Administration.queues`."""
+    statuses = []
     keys = await client.call("SMEMBERS", client.key(b"streamfw:names"))
-    for name in sorted(text(client.name_of(key)) for key in keys):
-        groups = await client.run(_GROUPS, (raw(name),))
+    for name in sorted(to_text(client.layout_key(key)) for key in keys):
+        groups = await client.run(_LIST_GROUPS, (to_bytes(name),))
         if isinstance(groups, int):
             if client.cluster is not None:  # a node counts only its own subscribers
-                groups = sum(count for _, count in await client.cluster.ask_all("PUBSUB", "NUMSUB", raw(name)))
-            group = next((one.group for one in subscriptions if one.name == name), CHANNEL)
-            found.append(QueueStatus(name=name, group=group, consumers=groups))
+                groups = sum(
+                    count for _, count in await client.cluster.call_all_nodes("PUBSUB", "NUMSUB", to_bytes(name))
+                )
+            group = next(
+                (subscription.group for subscription in subscriptions if subscription.name == name), CHANNEL_GROUP
+            )
+            statuses.append(QueueStatus(name=name, group=group, consumers=groups))
         else:
-            found += [await status_of(client, name, text(group)) for group in groups or [b""]]
-    return found
+            statuses += [await status_of(client, name, to_text(group)) for group in groups or [b""]]
+    return statuses
 
 
-async def peek(client: Client, name: str, group: str, limit: int) -> list[Message]:
+async def peek(client: RedisClient, name: str, group: str, limit: int) -> list[Message]:
     """See `Administration.peek`. They are in the order of the next claims, so the delayed ones come last."""
     keys = script_keys(name, group)
-    released, positions, later = await client.run(_POSITIONS, keys, raw(group), "", limit)
-    found = [entry for entry in released if entry][:limit]
+    released, positions, delayed = await client.run(_POSITIONS, keys, to_bytes(group), "", limit)
+    next_entries = [entry for entry in released if entry][:limit]
     for stream, after in reversed(list(zip(keys[:2], positions, strict=True))):
         if after is not None:
-            found += [entry async for entry in entries(client, stream, after, limit - len(found))]
-    later.sort(key=lambda copy: copy[0])
-    found += [(b"0-0", fields) for _, fields in later[: limit - len(found)]]
-    return [message_of(name, *entry) for entry in found]
+            next_entries += [entry async for entry in scan_entries(client, stream, after, limit - len(next_entries))]
+    delayed.sort(key=lambda copy: copy[0])
+    next_entries += [(b"0-0", fields) for _, fields in delayed[: limit - len(next_entries)]]
+    return [message_of(name, *entry) for entry in next_entries]
 
 
-async def withdraw(client: Client, name: str, group: str, trim: bool) -> int:
-    """See `Administration.withdraw`. A channel becomes a plain name again."""
+async def withdraw(client: RedisClient, name: str, group: str, trim: bool) -> int:
+    """Remove a group, and return the number of its unfinished messages; see `Administration.withdraw`.
+
+    A channel becomes a plain name again.
+    """
     return (
         0
         if name_mistake(name)
-        else int(await client.run(_WITHDRAW, script_keys(name, group), raw(group), "", int(trim)))
+        else int(await client.run(_WITHDRAW, script_keys(name, group), to_bytes(group), "", int(trim)))
     )

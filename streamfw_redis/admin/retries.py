@@ -1,4 +1,7 @@
-"""The waiting retries of a group: copies that are not due yet, and the pending entries of an ordered source."""
+"""The waiting retries of a group: copies that are not due yet, and the pending entries of an ordered source.
+
+`consume.scripts` explains both, and the Lua helpers.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +9,20 @@ from collections.abc import Sequence
 from typing import Final
 
 from streamfw.contracts.administration import RetryingMessage
-from streamfw_redis.client import Client, Script
+from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import ATTEMPTS, content_of, raw, script_keys, text
+from streamfw_redis.layout import ATTEMPTS_FIELD, parse_entry, script_keys, to_bytes, to_text
 
 # A group also has its own copy of a delayed message that another group has discarded.
 _RETRY_LUA: Final = f"""{GROUP_LUA}
 local function is_retry(fields)
-  for at = 1, #fields, 2 do if fields[at] == '{ATTEMPTS.decode()}' then return true end end
+  for at = 1, #fields, 2 do if fields[at] == '{ATTEMPTS_FIELD.decode()}' then return true end end
 end
 """
 
 # Argument: the limit. Returns for each retry its entry's id, its fields, its due time, its count of deliveries, its
 # error unless that is a field, and whether it holds its key.
-_LIST: Final = Script(
+_LIST_RETRIES: Final = Script(
     _RETRY_LUA
     + """
 local found, limit = {}, tonumber(ARGV[3])
@@ -43,8 +46,9 @@ return found
 """,
     flags="no-writes",
 )
-# Arguments: message ids. Looks at the first 10,000 copies, because the server does nothing else meanwhile.
-_NOW: Final = Script(
+# Makes retries due at once, and returns their number. Arguments: message ids. Scans only the first 10,000 copies,
+# because the server does nothing else meanwhile.
+_RETRY_NOW: Final = Script(
     _RETRY_LUA
     + """
 local wanted, count = {}, 0
@@ -58,21 +62,30 @@ return count
 )
 
 
-async def retries(client: Client, name: str, group: str, limit: int) -> list[RetryingMessage]:
-    """See `Retrying.retries`."""
-    found = []
-    for entry_id, fields, due, count, why, holds_key in await client.run(
-        _LIST, script_keys(name, group), raw(group), "", limit
+async def retries(client: RedisClient, name: str, group: str, limit: int) -> list[RetryingMessage]:
+    """Return the retries that are not due yet; see `Retrying.retries`."""
+    messages = []
+    for entry_id, fields, due, delivery_count, last_error, holds_key in await client.run(
+        _LIST_RETRIES, script_keys(name, group), to_bytes(group), "", limit
     ):
-        one = content_of(name, entry_id, fields)
-        found.append(RetryingMessage(
-            name=name, body=one.body, message_id=one.message_id, key=one.key, attempt=one.attempts + count,
-            timestamp=one.timestamp, raw_headers=one.headers, error=one.error or text(why), due=float(due) / 1000,
-            holds_key=bool(holds_key),
-        ))  # fmt: skip
-    return found
+        content = parse_entry(name, entry_id, fields)
+        messages.append(
+            RetryingMessage(
+                name=name,
+                body=content.body,
+                message_id=content.message_id,
+                key=content.key,
+                attempt=content.attempts + delivery_count,
+                timestamp=content.timestamp,
+                raw_headers=content.headers,
+                error=content.error or to_text(last_error),
+                due=float(due) / 1000,
+                holds_key=bool(holds_key),
+            )
+        )
+    return messages
 
 
-async def retry_now(client: Client, name: str, group: str, message_ids: Sequence[str]) -> int:
-    """See `Retrying.retry_now`."""
-    return int(await client.run(_NOW, script_keys(name, group), raw(group), "", *map(raw, message_ids)))
+async def retry_now(client: RedisClient, name: str, group: str, message_ids: Sequence[str]) -> int:
+    """End the delays of these retries, and return how many were ended; see `Retrying.retry_now`."""
+    return int(await client.run(_RETRY_NOW, script_keys(name, group), to_bytes(group), "", *map(to_bytes, message_ids)))

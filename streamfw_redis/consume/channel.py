@@ -1,7 +1,7 @@
 """Pub/Sub channels.
 
-A publisher knows only a name. So the first subscriber notes on the server that this name is a channel, and the script
-that publishes looks there. Messages from before that time are in a stream, and that subscriber takes them out.
+A publisher knows only a name. So the first subscriber *marks* the name as a channel on the server, and the script that
+publishes checks that mark. Messages from before that time are in a stream, and that subscriber takes them out.
 
 All databases and hash tags share the channels. Messages of sharded Pub/Sub (``SPUBLISH``) are not received.
 """
@@ -21,14 +21,14 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
-from streamfw_redis.client import Client, Script
-from streamfw_redis.layout import Content, content_of, opened, raw
-from streamfw_redis.wire import Socket, pack
+from streamfw_redis.client import RedisClient, Script
+from streamfw_redis.layout import EntryContent, parse_channel_message, parse_entry, to_bytes
+from streamfw_redis.wire import Socket, pack_command
 
-_AHEAD: Final = 1000  # messages that are read before they are fetched; later ones wait in the server's buffer
+_MAX_BUFFERED: Final = 1000  # messages that are read before they are fetched; later ones wait in the server's buffer
 # Marks a channel, and takes our entries out of its stream. Other clients may have a stream of the same name. Returns
 # nil if groups read that.
-_MARK: Final = Script(
+_MARK_CHANNEL: Final = Script(
     """
 if #groups_of(KEYS[1]) > 0 then return nil end
 call('SADD', CHANNELS, KEYS[1])
@@ -55,29 +55,32 @@ class Channel(msgspec.Struct, frozen=True):
 
 
 class ChannelSource(Source):
-    """One subscription to a channel, on a connection of its own. `patience`: seconds until a silent server is asked for
-    a sign of life, and seconds for its answer. `forget` is called when it closes."""
+    """One subscription to a channel, on a connection of its own.
+
+    `ping_timeout`: seconds without a message until the server is pinged, and seconds for its reply. `on_close` is
+    called when the source closes.
+    """
 
     def __init__(
-        self, client: Client, subscription: Subscription, patience: float, forget: Callable[[Source], None]
+        self, client: RedisClient, subscription: Subscription, ping_timeout: float, on_close: Callable[[Source], None]
     ) -> None:
         self._client = client
         self._name = subscription.name
-        self._patience = patience
-        self._forget = forget
+        self._ping_timeout = ping_timeout
+        self._on_close = on_close
         self.subscription = subscription
-        self._most_bytes = subscription.max_bytes
-        self._socket: Socket | None = None
-        self._read: deque[Content] = deque()
-        self._bytes = 0
-        self._arrived = Signal()
-        self._broken: str | None = None
-        self._stopped = False
-        self._closed = False
-        self._asked = False
-        self._kept = False
+        self._max_buffered_bytes = subscription.max_bytes
+        self._socket: Socket | None = None  # replaced by `reopen`
+        self._buffer: deque[EntryContent] = deque()  # received, and not fetched yet
+        self._buffered_bytes = 0  # of their bodies
+        self._arrived = Signal()  # wakes `fetch`
+        self._broken: str | None = None  # why the connection has ended
+        self._stopped = False  # by `stop`
+        self._closed = False  # by `close`
+        self._awaits_pong = False  # nothing has arrived since the last PING
+        self._must_check_stream = False  # the name's stream may hold messages from before the mark
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Subscribe."""
         await self.reopen()
 
@@ -87,43 +90,45 @@ class ChannelSource(Source):
         self._disconnect()
         socket = await self._client.connect()
         self._socket = socket
-        socket.on_push = self._pushed
+        socket.on_push = self._on_push
         if socket.renewal is not None:  # only RESP3 allows AUTH after SUBSCRIBE
             with suppress(ReplyError, OSError):  # the renewal reports a server without it, and SUBSCRIBE a lost one
-                await socket.ask(pack(("HELLO", 3)), self._patience)
-        await self._client.ask(socket, pack(("SUBSCRIBE", raw(self._name))))
+                await socket.execute(pack_command(("HELLO", 3)), self._ping_timeout)
+        await self._client.call_on(socket, pack_command(("SUBSCRIBE", to_bytes(self._name))))
         socket.subscribed = True
-        await self._mark(0)
+        await self._mark_channel(0)
         self._broken = None
-        self._asked = False
-        socket.on_end = self._ended
-        self._ended()
+        self._awaits_pong = False
+        socket.on_end = self._check_connection
+        self._check_connection()
 
-    async def _mark(self, count: int) -> list[Content]:
+    async def _mark_channel(self, count: int) -> list[EntryContent]:
         """Mark the name as a channel, and return up to `count` messages from before that."""
-        entries = await self._client.run(_MARK, (raw(self._name),), count)
+        entries = await self._client.run(_MARK_CHANNEL, (to_bytes(self._name),), count)
         if entries is None:
             raise BrokerRefused(
                 f"Channel({self._name!r}): groups read a stream of this name; choose another name, or remove them "
                 "with `streamfw forget`"
             )
-        self._kept = len(entries) == count
-        return [content_of(self._name, *entry) for entry in entries]
+        self._must_check_stream = len(entries) == count
+        return [parse_entry(self._name, *entry) for entry in entries]
 
-    def _pushed(self, answer: Any) -> None:
+    def _on_push(self, push: Any) -> None:
+        """Buffer a message, and stop reading from the socket if the buffer is full. Any push is a sign of life."""
         assert self._socket is not None
-        self._asked = False
-        if isinstance(answer, list) and answer[0] == b"message":
-            self._read.append(content := opened(answer[2]))
-            self._bytes += len(content.body)
+        self._awaits_pong = False
+        if isinstance(push, list) and push[0] == b"message":
+            self._buffer.append(content := parse_channel_message(push[2]))
+            self._buffered_bytes += len(content.body)
             self._arrived.set()
             if self._is_full():
                 self._socket.transport.pause_reading()
 
     def _is_full(self) -> bool:
-        return len(self._read) >= _AHEAD or self._bytes > self._most_bytes
+        return len(self._buffer) >= _MAX_BUFFERED or self._buffered_bytes > self._max_buffered_bytes
 
-    def _ended(self) -> None:
+    def _check_connection(self) -> None:
+        """Wake `fetch` with the reason if the connection has ended."""
         if self._socket is not None and self._socket.broken:
             self._broken = str(self._socket.broken)
             self._arrived.set()
@@ -132,50 +137,53 @@ class ChannelSource(Source):
         """See `Source.fetch`."""
         self._check_open()
         while not self._stopped:
-            if self._kept:
-                if kept := await self._mark(1):
-                    return [self._delivery(content) for content in kept]
+            if self._must_check_stream:
+                if earlier := await self._mark_channel(1):
+                    return [self._to_delivery(content) for content in earlier]
                 continue  # it may have been stopped meanwhile
-            if self._read:
-                return self._take(limit, max_bytes)
+            if self._buffer:
+                return self._take_buffered(limit, max_bytes)
             if self._broken is not None:
                 raise BrokerUnavailable(f"channel {self._name!r} misses what is published now: {self._broken}")
-            await self._arrived.wait_for(self._patience)
-            if not (self._read or self._stopped or self._broken):
-                self._ask()
+            await self._arrived.wait_for(self._ping_timeout)
+            if not (self._buffer or self._stopped or self._broken):
+                self._ping()
         return ()
 
-    def _ask(self) -> None:
+    def _ping(self) -> None:
         """Find out whether the connection is alive. The mark is set again, because the server may have lost it."""
         assert self._socket is not None
-        if self._asked:
+        if self._awaits_pong:
             self._broken = "the server does not answer"
             return
-        self._asked = True
-        self._kept = True
-        self._socket.transport.write(pack(("PING",)))
+        self._awaits_pong = True
+        self._must_check_stream = True
+        self._socket.transport.write(pack_command(("PING",)))
 
-    def _take(self, limit: int, max_bytes: int) -> list[Delivery]:
-        read = self._read
+    def _take_buffered(self, limit: int, max_bytes: int) -> list[Delivery]:
+        """Remove messages from the buffer: up to `limit`, as many as fit into `max_bytes`, and at least one."""
+        buffer = self._buffer
         size = 0
         taken: list[Delivery] = []
-        while read and len(taken) < limit and (not taken or size + len(read[0].body) <= max_bytes):
-            size += len(read[0].body)
-            taken.append(self._delivery(read.popleft()))
-        self._bytes -= size
+        while buffer and len(taken) < limit and (not taken or size + len(buffer[0].body) <= max_bytes):
+            size += len(buffer[0].body)
+            taken.append(self._to_delivery(buffer.popleft()))
+        self._buffered_bytes -= size
         if self._socket is not None and not self._socket.broken and not self._is_full():
             self._socket.transport.resume_reading()
         return taken
 
-    def _delivery(self, content: Content) -> Delivery:
-        body, message_id, key, headers, time, _, _ = content
-        identity = message_id or new_message_id()
-        return Delivery(name=self._name, body=body, message_id=identity, key=key, timestamp=time, raw_headers=headers)
+    def _to_delivery(self, content: EntryContent) -> Delivery:
+        body, message_id, key, headers, timestamp, _, _ = content
+        final_id = message_id or new_message_id()
+        return Delivery(
+            name=self._name, body=body, message_id=final_id, key=key, timestamp=timestamp, raw_headers=headers
+        )
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`. The server expects no answer."""
+        """See `Source.settle`. The server expects no acknowledgement."""
         self._check_open()
-        if not all(isinstance(one.outcome, Ack | Drop) for one in settlements):
+        if not all(isinstance(settlement.outcome, Ack | Drop) for settlement in settlements):
             raise Unsupported("a channel takes no message back")
         return ()
 
@@ -192,7 +200,7 @@ class ChannelSource(Source):
         """See `Source.close`. Unsettled messages are lost."""
         self._closed = True
         await self.stop()
-        self._forget(self)
+        self._on_close(self)
         self._disconnect()
 
     def _disconnect(self) -> None:
@@ -207,7 +215,7 @@ class ChannelSource(Source):
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`. The server keeps nothing, so these are the messages that have arrived."""
-        return [id(self._read[0])] if self._read else []
+        return [id(self._buffer[0])] if self._buffer else []
 
     def _check_open(self) -> None:
         if self._closed:

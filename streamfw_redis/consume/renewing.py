@@ -1,7 +1,7 @@
-"""Sends renewals in time, also while the shared connections are silent; see `streamfw.brokerkit.leases.pace`.
+"""Sends renewals in time, also while the shared connections are unresponsive; see `streamfw.brokerkit.leases.pace`.
 
 Those connections are given up only after ``command_timeout``, because they carry publishes too. A renewal can be
-repeated, so one without an answer is sent again on a connection of its own.
+repeated, so one without a reply is sent again on a connection of its own.
 """
 
 from __future__ import annotations
@@ -11,39 +11,39 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from streamfw.brokerkit.leases.pace import Pace
-from streamfw.brokerkit.leases.term import reconnect_pause
+from streamfw.brokerkit.leases.pace import RenewalTimeouts
+from streamfw.brokerkit.leases.term import reconnect_delay
 from streamfw.errors import BrokerUnavailable
-from streamfw_redis.client import Argument, Client, Script
-from streamfw_redis.wire import Socket, pack
+from streamfw_redis.client import Argument, RedisClient, Script
+from streamfw_redis.wire import Socket, pack_command
 
 
-class Renewals:
-    """The renewals of one source."""
+class RenewalSender:
+    """Sends the lease renewals of one source. `term` is the lease's duration in seconds."""
 
-    def __init__(self, client: Client, term: float) -> None:
+    def __init__(self, client: RedisClient, term: float) -> None:
         self._client = client
-        self._pace = Pace()
-        self._pace.serve(term)
-        self._is_answered = True  # the last one, on a shared connection
+        self._pace = RenewalTimeouts()
+        self._pace.add_term(term)
+        self._last_had_reply = True  # on a shared connection
 
     async def run(self, script: Script, keys: Sequence[bytes], *arguments: Argument) -> Any:
-        """Like `Client.run`."""
+        """Run a script like `RedisClient.run`. Without a reply in time, run it again on a new connection."""
         pace = self._pace
-        seconds = pace.silence if self._is_answered else reconnect_pause(pace.term)
-        self._is_answered = False
+        seconds = pace.reply_timeout if self._last_had_reply else reconnect_delay(pace.term)
+        self._last_had_reply = False
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                answer = await self._client.run(script, keys, *arguments)
-            self._is_answered = True
-            return answer
-        pace.failing = True
+                reply = await self._client.run(script, keys, *arguments)
+            self._last_had_reply = True
+            return reply
+        pace.is_failing = True
         socket = await pace.connect(self._client.connect, Socket.drop)
-        script, rest = self._client.request(script, keys, arguments)
+        script, eval_arguments = self._client.build_eval(script, keys, arguments)
         try:
-            async with asyncio.timeout(pace.silence):
-                return await self._client.ask(socket, pack(("EVAL", script.text, *rest)))
+            async with asyncio.timeout(pace.reply_timeout):
+                return await self._client.call_on(socket, pack_command(("EVAL", script.text, *eval_arguments)))
         except TimeoutError:
-            raise BrokerUnavailable(f"{self._client.server}: no answer within {pace.silence:g} s") from None
+            raise BrokerUnavailable(f"{self._client.server}: no answer within {pace.reply_timeout:g} s") from None
         finally:
             socket.drop()

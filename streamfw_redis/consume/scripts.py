@@ -1,21 +1,35 @@
 """The Lua scripts of a group. Each one is atomic.
 
-Theory of operation
-    A claimed entry is pending for the consumer of its source, and its idle time is the age of its lease. A renewal
-    resets that time. An entry that is given back, or whose lease has expired, stays pending for the consumer
-    ``released``. Claims take those first, so they keep their order. The delivery count of an entry is its attempt.
-    The idle time of a released entry is its age; see `streamfw.brokerkit.ages`.
+A claimed entry is pending for the consumer of its source, and its idle time is the age of its lease. A renewal resets
+that time. An entry that is released, or whose lease has expired, stays pending for the consumer ``released``. Claims
+take those first, so they keep their order. The delivery count of an entry is its attempt. The idle time of a released
+entry is its age; see `streamfw.brokerkit.ages`.
 
-    A retry is a copy in the group's own stream, and the original is acknowledged. So it holds up no trimming, and no
-    other group sees it. Ids of that stream have a "+" before them.
+A retry is a copy in the group's own stream, and the original is acknowledged. So it holds up no trimming, and no other
+group sees it. Ids of that stream have a "+" before them.
 
-    An ordered source claims only while no other consumer has entries. Its claims name an epoch, which `JOIN` raises.
-    So a claim that was delayed on a broken connection cannot take entries that later ones would overtake. Its
-    retries stay pending, because they keep their place. A claim returns the rest of their pauses. An entry that
-    was waiting when its lease expired has not run, so it loses no attempt and is no suspect.
+An ordered source claims only while no other consumer has entries. Its claims name an epoch, which `JOIN` raises. So a
+claim that was delayed on a broken connection cannot take entries that later ones would overtake. Its retries stay
+pending, because they keep their position. A claim returns the remainder of their delays. An entry that was waiting when
+its lease expired has not run, so it loses no attempt and is no suspect.
 
-All take the keys of `layout.script_keys`, then the group and the consumer. They raise no error for a missing group,
+All scripts take the keys of `layout.script_keys`, then the group and the consumer (``me``). So the arguments that a
+script's comment lists start at ``ARGV[3]``. Times are in milliseconds. The scripts raise no error for a missing group,
 except `CLAIM`.
+
+`GROUP_LUA` names the keys, which `layout` describes, and adds these helpers:
+
+- ``place(id)``: the stream and the plain id, for an id that may begin with "+".
+- ``count_of``: the delivery count of an entry that is pending for this consumer.
+- ``hand``: assigns a pending entry to a consumer, with a delivery count and an idle time.
+- ``give_back``: releases an entry, and takes its delivery off the count.
+- ``expire``: releases an entry whose lease has expired, and counts a recovery (a possible crash).
+- ``member``, ``alive``: read a consumer's epoch, lease and time of presence, and write those of this one.
+- ``padded``: an id in a form that can be compared as text.
+- ``recently_lost``: whether the server has lost the stream's groups, and some may not be back yet.
+- ``trim``: deletes the entries that all groups have finished.
+- ``pause_of``: the remaining delay of a pending retry, or of the key that it holds.
+- ``key_waits``, ``was_waiting``: whether an entry waits for its key's delay, or for that or its own.
 """
 
 from __future__ import annotations
@@ -87,7 +101,7 @@ end
 """
 
 # Creates groups at the beginning of a stream that has none, all at once. Keys: the stream and its
-# `UNTRIMMED`. Arguments: whether the server has lost them, and the groups.
+# `UNTRIMMED_PREFIX`. Arguments: whether the server has lost them, and the groups.
 FIRST_GROUPS: Final = Script(
     """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 or #groups_of(KEYS[1]) > 0 then return end
@@ -217,9 +231,10 @@ return {all, ours, others, now}
 )
 
 # Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count,
-# recoveries, pause, error and `Entry.returned`, new entries, and whether only small ones follow. If that is all, the
-# milliseconds until an entry is due (-1: none) come next, and then the last id of each stream and of the returns,
-# unless another consumer has the turn. Streams are read in growing steps, to stay near the budget.
+# recoveries, delay, error and `ClaimedEntry.returned_at_ms`, new entries, and whether only small ones follow. If that
+# is all, the milliseconds until an entry is due (-1: none) come next, and then the last id of each stream and of the
+# returns, unless another consumer has entries of the ordered group. Streams are read in growing steps, to stay near the
+# budget.
 CLAIM: Final = Script(
     GROUP_LUA
     + """
@@ -300,7 +315,7 @@ return answer
 
 # Changes nothing. Arguments: whether it is ordered, how many entries of each kind. Returns the ids and counts of
 # entries that a claim would get: released and expired ones, those that are due, and new ones.
-DUE: Final = Script(
+LIST_DUE: Final = Script(
     GROUP_LUA
     + """
 local most, found = tonumber(ARGV[4]), {}
@@ -347,7 +362,7 @@ return count
 
 # Writes other outcomes, for the entries that are ours, and returns their ids. A further key is the stream for dead
 # letters, if there are any. Arguments: whether to trim, whether that key is given, and for each entry its id, the
-# outcome, a pause (for a release: since when it is due), and the number of fields of its copy, which follow.
+# outcome, a delay (for a release: since when it is due), and the number of fields of its copy, which follow.
 SETTLE: Final = Script(
     GROUP_LUA
     + """
@@ -379,9 +394,9 @@ return done
 )
 
 # Renews the entries that are ours, and returns their ids. Arguments: what else to store ('count', 'recovered' or
-# nothing), and pairs of an id and that value. A count is that of a retry. Its pause follows, then 'k' and the key that
+# nothing), and pairs of an id and that value. A count is that of a retry. Its delay follows, then 'k' and the key that
 # it holds or nothing, and then its error.
-HOLD: Final = Script(
+RENEW: Final = Script(
     GROUP_LUA
     + """
 local ours, epoch, lease, present = {}, member(me)

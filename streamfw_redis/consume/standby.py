@@ -1,14 +1,17 @@
-"""Sources that leave new entries to another process, so that an entry does not wake every replica.
+"""Sources that leave new entries to another process, so that an entry does not wake every replica. Other idle sources
+wait in the blocking read of `StreamWatcher`.
 
 Theory of operation
-    All idle sources of a group race for an entry. One that has lost `LOSSES` races in a row stands by: it leaves the
-    blocking read, and one plain ``XREAD`` for all such sources looks for their entries every `LOOK` seconds.
+    All idle sources of a group race for an entry. One that has lost `LOSSES_UNTIL_STANDBY` races in a row stands by: it
+    leaves the blocking read, and one plain ``XREAD`` for all such sources checks for their entries every
+    `CHECK_INTERVAL` seconds.
 
-    Finished entries are trimmed, so the look finds only entries that wait or are in work. Then the winner is busy, slow
-    or gone, and the source races again. It also does after `POLLS` polls, so that every replica gets work. If no entry
-    comes for a poll, nobody stands by. The last winner stands by only while its handlers fail.
+    Finished entries are trimmed, so the check finds only entries that wait or are being handled. Then the winner is
+    busy, slow or gone, and the source races again. It also does after `MAX_STANDBY_POLLS` polls, so that every replica
+    gets work. If no entry comes for a poll, no source stands by. The last winner stands by only while its handlers
+    fail.
 
-    A source also stands by if the blocking read has no room for it.
+    A source also stands by if the blocking read cannot cover one more source.
 """
 
 from __future__ import annotations
@@ -16,53 +19,54 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
-from streamfw_redis.bounds import MOST_ARGUMENTS, parts
-from streamfw_redis.client import Client
+from streamfw_redis.bounds import MAX_ARGUMENTS, split_into_parts
+from streamfw_redis.client import RedisClient
 
-from .watcher import Positions, earliest, first_entries
+from .watcher import StreamPositions, first_entry_ids, lowest_positions
 
-LOSSES: Final = 2
-POLLS: Final = 5
-LOOK = 0.08
-_Call: TypeAlias = Callable[[], None]
+LOSSES_UNTIL_STANDBY: Final = 2
+MAX_STANDBY_POLLS: Final = 5
+CHECK_INTERVAL = 0.08  # seconds
+_Wake: TypeAlias = Callable[[], None]
 
 
-class Standby:
-    """The sources of one connection that stand by. Each is known by its function `call`."""
+class StandbySources:
+    """The sources of one connection that stand by. Each is known by its function `wake`."""
 
-    def __init__(self, client: Client, tasks: Supervisor) -> None:
+    def __init__(self, client: RedisClient, tasks: Supervisor) -> None:
         self._client = client
-        self._positions: dict[_Call, Positions] = {}
+        self._positions: dict[_Wake, StreamPositions] = {}
         self._tasks = tasks
 
-    def add(self, call: _Call, positions: Positions) -> None:
-        """Call a source once, when a look finds an entry behind one of its positions."""
-        self._positions[call] = positions
-        self._tasks.repeat("standing by", self._call_sources, LOOK, first=LOOK)
+    def add(self, wake: _Wake, positions: StreamPositions) -> None:
+        """Wake a source once, when a check finds an entry behind one of its positions."""
+        self._positions[wake] = positions
+        self._tasks.repeat("standing by", self._wake_sources, CHECK_INTERVAL, first=CHECK_INTERVAL)
 
-    def forget(self, call: _Call) -> None:
-        """Stop looking for a source."""
-        self._positions.pop(call, None)
+    def forget(self, wake: _Wake) -> None:
+        """Stop checking for a source."""
+        self._positions.pop(wake, None)
 
-    async def _call_sources(self) -> Pause:
-        for call in await self._look():
-            self.forget(call)
-            call()
+    async def _wake_sources(self) -> StepResult:
+        for wake in await self._sources_with_entries():
+            self.forget(wake)
+            wake()
         return None if self._positions else DONE
 
-    async def _look(self) -> list[_Call]:
-        reading = earliest(self._positions.values())
-        found: Positions = {}
+    async def _sources_with_entries(self) -> list[_Wake]:
+        """Return the sources that have an entry behind their position. After an error, return all of them."""
+        lowest = lowest_positions(self._positions.values())
+        first_ids: StreamPositions = {}
         try:
-            for streams in parts(list(reading), MOST_ARGUMENTS // 2):
-                ids = [b"%d-%d" % reading[stream] for stream in streams]
-                found |= first_entries(await self._client.call("XREAD", "COUNT", 1, "STREAMS", *streams, *ids))
+            for streams in split_into_parts(list(lowest), MAX_ARGUMENTS // 2):
+                ids = [b"%d-%d" % lowest[stream] for stream in streams]
+                first_ids |= first_entry_ids(await self._client.call("XREAD", "COUNT", 1, "STREAMS", *streams, *ids))
         except BrokerError:  # their claims report it
             return list(self._positions)
         return [
-            call
-            for call, positions in self._positions.items()
-            if any(found.get(stream, at) > at for stream, at in positions.items())
+            wake
+            for wake, positions in self._positions.items()
+            if any(first_ids.get(stream, position) > position for stream, position in positions.items())
         ]

@@ -1,12 +1,12 @@
 """One blocking ``XREAD`` that wakes all idle sources of a connection.
 
 Theory of operation
-    A source that finds nothing more names the last id of each of its streams. The read returns the first entry behind
-    one of them, and the watcher wakes that source. It goes on watching behind that entry, so a source that is idle
-    again after one message costs nothing more. If a second entry comes first, the source is busy and is left out.
+    A source that finds no more entries registers the last id of each of its streams. The read returns the first entry
+    behind one of them, and the watcher wakes that source. It goes on watching behind that entry, so a source that is
+    idle again after one message costs nothing more. If a second entry comes first, the source is busy and is left out.
 
-    A blocked read cannot be changed. If it does not cover what a source names, an entry in the watcher's own stream,
-    the bell, ends it. ``CLIENT UNBLOCK`` would need the rights of an administrator.
+    A blocked read cannot be changed. If it does not cover the streams of a source, an entry in the watcher's own
+    stream, the *bell*, ends it. ``CLIENT UNBLOCK`` would need the rights of an administrator.
 """
 
 from __future__ import annotations
@@ -18,77 +18,81 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
-from streamfw_redis.bounds import MOST_ARGUMENTS
-from streamfw_redis.client import Client, Script
-from streamfw_redis.wire import Socket, pack
+from streamfw_redis.bounds import MAX_ARGUMENTS
+from streamfw_redis.client import RedisClient, Script
+from streamfw_redis.wire import Socket, pack_command
 
-_Id: TypeAlias = tuple[int, ...]
-Positions: TypeAlias = dict[bytes, _Id]
+_EntryId: TypeAlias = tuple[int, ...]
+StreamPositions: TypeAlias = dict[bytes, _EntryId]
 _Wake: TypeAlias = Callable[[float], None]
-_MOST_SOURCES: Final = MOST_ARGUMENTS // 6  # each names three streams and their ids
-_BLOCK: Final = 20  # seconds of one XREAD
-_RINGING: Final = 0.5  # seconds until the bell expires; a source that a late read has missed rings again at its poll
-_RING: Final = Script("call('XADD', KEYS[1], 'MAXLEN', 1, '*', '', ''); call('PEXPIRE', KEYS[1], ARGV[1])")
+_MAX_SOURCES: Final = MAX_ARGUMENTS // 6  # each names three streams and their ids
+_BLOCK_SECONDS: Final = 20  # seconds of one XREAD
+_BELL_TTL: Final = 0.5  # seconds until the bell expires; a source that a late read has missed rings again at its poll
+_RING_BELL: Final = Script("call('XADD', KEYS[1], 'MAXLEN', 1, '*', '', ''); call('PEXPIRE', KEYS[1], ARGV[1])")
 
 
-def _id(text: bytes) -> _Id:
+def _parse_id(text: bytes) -> _EntryId:
     return tuple(map(int, text.split(b"-")))
 
 
-def positions_of(streams: Sequence[bytes], ids: Sequence[bytes]) -> Positions:
+def positions_of(streams: Sequence[bytes], ids: Sequence[bytes]) -> StreamPositions:
     """Return the ids by their stream, in a form that sorts."""
-    return dict(zip(streams, map(_id, ids), strict=True))
+    return dict(zip(streams, map(_parse_id, ids), strict=True))
 
 
-def earliest(of_sources: Iterable[Positions]) -> Positions:
+def lowest_positions(all_positions: Iterable[StreamPositions]) -> StreamPositions:
     """Return the lowest position in each stream."""
-    lowest: Positions = {}
-    for positions in of_sources:
-        for stream, at in positions.items():
-            lowest[stream] = min(at, lowest.get(stream, at))
+    lowest: StreamPositions = {}
+    for positions in all_positions:
+        for stream, position in positions.items():
+            lowest[stream] = min(position, lowest.get(stream, position))
     return lowest
 
 
-def first_entries(answer: Iterable[tuple[bytes, list[tuple[bytes, object]]]] | None) -> Positions:
-    """Return the id of each stream's first entry in the answer to an ``XREAD``."""
-    return {stream: _id(entries[0][0]) for stream, entries in answer or ()}
+def first_entry_ids(reply: Iterable[tuple[bytes, list[tuple[bytes, object]]]] | None) -> StreamPositions:
+    """Return the id of each stream's first entry in the reply to an ``XREAD``."""
+    return {stream: _parse_id(entries[0][0]) for stream, entries in reply or ()}
 
 
-class Watcher:
-    """A source is known by its function `wake`, which takes the seconds until it should look."""
+class StreamWatcher:
+    """Waits for new entries on behalf of idle sources.
 
-    def __init__(self, client: Client, owner: Supervisor) -> None:
+    A source is known by its function `wake`, which takes the seconds until it should claim.
+    """
+
+    def __init__(self, client: RedisClient, owner: Supervisor) -> None:
         self._client = client
         self._bell_name = b"streamfw:bell:" + secrets.token_hex(8).encode()
         self._bell = client.key(self._bell_name)
-        self._positions: dict[_Wake, dict[bytes, _Id]] = {}
-        self._woken: set[_Wake] = set()
-        self._reading: dict[bytes, _Id] = {}  # by the read that is under way
-        self._socket: Socket | None = None
+        self._positions: dict[_Wake, dict[bytes, _EntryId]] = {}  # the last ids that each source has seen
+        self._woken: set[_Wake] = set()  # the sources that were woken once since their `watch`
+        self._read_positions: dict[bytes, _EntryId] = {}  # those of the read that is under way
+        self._socket: Socket | None = None  # used only for the blocking read
         self._tasks = owner.child()
-        self._rung_at = 0.0
-        self._is_ringing = False
-        self._heard: _Id = (0, 0)  # the last entry of the bell
+        self._rung_at = 0.0  # when the bell was last rung, in monotonic time
+        self._is_ringing = False  # whether it was rung during this read
+        self._bell_position: _EntryId = (0, 0)  # the last entry of the bell
 
-    def has_room_for(self, wake: _Wake) -> bool:
+    def can_cover(self, wake: _Wake) -> bool:
         """Return whether one read can cover this source beside the others."""
-        return wake in self._positions or len(self._positions) < _MOST_SOURCES
+        return wake in self._positions or len(self._positions) < _MAX_SOURCES
 
-    def watch(self, wake: _Wake, positions: Positions) -> None:
+    def watch(self, wake: _Wake, positions: StreamPositions) -> None:
         """Wake a source once, when one of its streams has an entry behind its position."""
         self._positions[wake] = positions
         self._woken.discard(wake)
         self._tasks.repeat("waiting for entries", self._run)
-        reading = self._reading
+        reading = self._read_positions
         now = time.monotonic()
-        if not reading or (self._is_ringing and now < self._rung_at + _RINGING):
+        if not reading or (self._is_ringing and now < self._rung_at + _BELL_TTL):
             return
-        if any(stream not in reading or reading[stream] > at for stream, at in positions.items()):
+        if any(stream not in reading or reading[stream] > position for stream, position in positions.items()):
             self._end_read()
 
     def _end_read(self) -> None:
+        """Ring the bell, so that the blocking read returns and is sent again with the current positions."""
         self._rung_at = time.monotonic()
         self._is_ringing = True
         self._tasks.spawn("ringing the bell", self._ring())
@@ -100,27 +104,27 @@ class Watcher:
 
     async def _ring(self) -> None:
         try:
-            await self._client.run(_RING, (self._bell_name,), int(_RINGING * 1000))
+            await self._client.run(_RING_BELL, (self._bell_name,), int(_BELL_TTL * 1000))
         except BrokerError:
             self._disconnect()
 
-    async def _run(self) -> Pause:
+    async def _run(self) -> StepResult:
         try:
             while self._positions:
                 if self._socket is None or self._socket.broken:
                     self._socket = await self._client.connect()
-                    self._heard = (0, 0)
+                    self._bell_position = (0, 0)
                     self._socket.unblock = self._end_read
-                reading = {self._bell: self._heard, **earliest(self._positions.values())}
-                self._reading = reading
+                reading = {self._bell: self._bell_position, **lowest_positions(self._positions.values())}
+                self._read_positions = reading
                 self._is_ringing = False
-                ids = [b"%d-%d" % at for at in reading.values()]
-                command = pack(("XREAD", "BLOCK", _BLOCK * 1000, "COUNT", 1, "STREAMS", *reading, *ids))
-                answer = await self._client.ask(self._socket, command, wait=_BLOCK)
-                found = first_entries(answer)
-                self._heard = found.pop(self._bell, self._heard)
-                if found:
-                    self._wake(found)
+                ids = [b"%d-%d" % position for position in reading.values()]
+                command = pack_command(("XREAD", "BLOCK", _BLOCK_SECONDS * 1000, "COUNT", 1, "STREAMS", *reading, *ids))
+                reply = await self._client.call_on(self._socket, command, wait=_BLOCK_SECONDS)
+                first_ids = first_entry_ids(reply)
+                self._bell_position = first_ids.pop(self._bell, self._bell_position)
+                if first_ids:
+                    self._wake_sources(first_ids)
         except BrokerError:  # the next claims report it, and a source whose stream is the cause does not return
             self._disconnect()
             for wake in list(self._positions):
@@ -130,16 +134,21 @@ class Watcher:
             self._disconnect()
             raise
         finally:
-            self._reading = {}
+            self._read_positions = {}
         return DONE
 
-    def _wake(self, found: dict[bytes, _Id]) -> None:
+    def _wake_sources(self, first_ids: dict[bytes, _EntryId]) -> None:
+        """Wake each source that has a new entry. Stop watching for one that was woken already, because it is busy."""
         for wake, positions in list(self._positions.items()):
-            if new := {stream: found[stream] for stream, at in positions.items() if found.get(stream, at) > at}:
+            if advanced := {
+                stream: first_ids[stream]
+                for stream, position in positions.items()
+                if first_ids.get(stream, position) > position
+            }:
                 if wake in self._woken:
                     self.forget(wake)
                 else:
-                    positions.update(new)
+                    positions.update(advanced)
                     self._woken.add(wake)
                     wake(0.0)
 

@@ -21,18 +21,18 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Outgoing
-from streamfw_redis.bounds import MOST_ARGUMENTS
-from streamfw_redis.client import Client, Script
-from streamfw_redis.errors import Cut, Forbidden, Full, NotWriting, Oversized, answered
-from streamfw_redis.layout import LATER, name_mistake, packed, raw, text
+from streamfw_redis.bounds import MAX_ARGUMENTS
+from streamfw_redis.client import RedisClient, Script
+from streamfw_redis.errors import Cut, Forbidden, Full, NotWriting, Oversized, translate_error
+from streamfw_redis.layout import LATER_PREFIX, name_mistake, pack_headers, to_bytes, to_text
 
 _Arguments: TypeAlias = tuple[bytes, ...]
-_MOST = MOST_ARGUMENTS // 9  # messages of one script, each with seven arguments and up to two keys
-_MOST_BYTES = 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
+_MAX_MESSAGES = MAX_ARGUMENTS // 9  # messages of one script, each with seven arguments and up to two keys
+_MAX_BYTES = 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
 _HEADROOM = 16 * 1024 * 1024  # bytes that handlers may add to a full server, or a tenth of its memory if that is more
 
 # Two keys per name: its stream and its delayed entries. Seven arguments per message. A message's key has a byte before
-# it, because it may be empty. Returns the places of the failed messages, each with the server's error, or with '' if
+# it, because it may be empty. Returns the indexes of the failed messages, each with the server's error, or with '' if
 # nobody reads its name. A node of a cluster does not know whether a channel has subscribers on other nodes.
 _LUA: Final = r"""
 local failures, channel, read, listed, streams = {}, {}, {}, {}, {}
@@ -62,135 +62,159 @@ end
 return failures
 """
 _PUBLISH: Final = Script(_LUA, flags="")
-_PUBLISH_TO_DRAIN: Final = Script(_LUA)
+_PUBLISH_TO_DRAIN: Final = Script(_LUA)  # unlike `_PUBLISH`, it may also write on a full server
 
 
 @lru_cache(maxsize=1024)
-def _key_of(name: str) -> bytes:
+def _stream_key(name: str) -> bytes:
     if mistake := name_mistake(name):
         raise ValueError(mistake)
-    return raw(name)
+    return to_bytes(name)
 
 
-def _error(kind: type[PublishError], why: object, message: Outgoing) -> PublishError:
-    error = kind(str(why), name=message.name, message_id=message.message_id)
-    error.__cause__ = why if isinstance(why, BrokerError) else None
+def _publish_error(error_type: type[PublishError], reason: object, message: Outgoing) -> PublishError:
+    error = error_type(str(reason), name=message.name, message_id=message.message_id)
+    error.__cause__ = reason if isinstance(reason, BrokerError) else None
     return error
 
 
-class Publisher:
-    """`publish` returns one answer per message; see `Connection.publish`."""
+class StreamPublisher:
+    """Publishes to streams and channels. `publish` returns one result per message; see `Connection.publish`."""
 
-    def __init__(self, client: Client, max_body: int) -> None:
+    def __init__(self, client: RedisClient, max_body: int) -> None:
         self._client = client
         self._max_body = max_body
         self.publish = Combined(partial(self._publish, _PUBLISH))
         self._publish_to_drain = Combined(self._publish_within_headroom)
-        self._ceiling: int | None = None  # bytes of memory, while the server is full
+        # Bytes of memory up to which handlers may publish, while the server is full.
+        self._memory_ceiling: int | None = None
 
-    async def beyond_maxmemory(
-        self, messages: Sequence[Outgoing], answers: Sequence[PublishError | None]
+    async def retry_beyond_maxmemory(
+        self, messages: Sequence[Outgoing], results: Sequence[PublishError | None]
     ) -> Sequence[PublishError | None]:
-        """Publish again what a full server has refused to a handler, and return the new answers. The handler's message
-        frees its memory only after this publish, so without it the server would stay full."""
-        refused = [at for at, error in enumerate(answers) if error is not None and isinstance(error.__cause__, Full)]
+        """Publish again what a full server has refused to a handler, and return the new results.
+
+        The handler's message frees its memory only after this publish, so without it the server would stay full.
+        """
+        refused = [
+            index for index, error in enumerate(results) if error is not None and isinstance(error.__cause__, Full)
+        ]
         if not refused:
-            return answers
-        again = dict(zip(refused, await self._publish_to_drain([messages[at] for at in refused]), strict=True))
-        return [again.get(at, answer) for at, answer in enumerate(answers)]
+            return results
+        retried = dict(zip(refused, await self._publish_to_drain([messages[index] for index in refused]), strict=True))
+        return [retried.get(index, result) for index, result in enumerate(results)]
 
     async def _publish_within_headroom(self, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Publish beyond ``maxmemory`` while the server's memory is below `_memory_ceiling`."""
         try:
-            info = text(await self._client.call("INFO", "memory"))
+            info = to_text(await self._client.call("INFO", "memory"))
         except BrokerClosed:
             raise
         except BrokerError:  # INFO may be forbidden; then the server's own limit holds
             return await self._publish(_PUBLISH, messages)
         used = int(info.partition("used_memory:")[2].split()[0])
-        self._ceiling = self._ceiling or used + max(_HEADROOM, used // 10)
-        return await self._publish(_PUBLISH_TO_DRAIN if used < self._ceiling else _PUBLISH, messages)
+        self._memory_ceiling = self._memory_ceiling or used + max(_HEADROOM, used // 10)
+        return await self._publish(_PUBLISH_TO_DRAIN if used < self._memory_ceiling else _PUBLISH, messages)
 
     async def _publish(self, script: Script, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        answers: list[PublishError | None] = [None] * len(messages)
+        results: list[PublishError | None] = [None] * len(messages)
         batch: dict[int, _Arguments] = {}
         size = 0
-        for place, message in enumerate(messages):
+        for position, message in enumerate(messages):
             try:
-                batch[place] = self._arguments(message)
+                batch[position] = self._script_arguments(message)
                 size += len(message.body)
             except TooLarge as error:
-                answers[place] = error
+                results[position] = error
             except ValueError as error:
-                answers[place] = _error(Rejected, error, message)
-            if batch and (place == len(messages) - 1 or len(batch) == _MOST or size > _MOST_BYTES):
+                results[position] = _publish_error(Rejected, error, message)
+            if batch and (position == len(messages) - 1 or len(batch) == _MAX_MESSAGES or size > _MAX_BYTES):
                 try:
-                    await self._send(script, batch, messages, answers)
+                    await self._send(script, batch, messages, results)
                 except BrokerClosed:
                     raise
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
-                    kind = Blocked if isinstance(error, NotWriting) else Unavailable
-                    for at in (*batch, *range(place + 1, len(messages))):
-                        unknown = isinstance(error, Cut) and at <= place
-                        answers[at] = _error(OutcomeUnknown if unknown else kind, error, messages[at])
+                    error_type = Blocked if isinstance(error, NotWriting) else Unavailable
+                    for index in (*batch, *range(position + 1, len(messages))):
+                        is_in_doubt = isinstance(error, Cut) and index <= position
+                        results[index] = _publish_error(
+                            OutcomeUnknown if is_in_doubt else error_type, error, messages[index]
+                        )
                     break
                 size = 0
-        return answers
+        return results
 
     async def _send(
         self,
         script: Script,
         batch: dict[int, _Arguments],
         messages: Sequence[Outgoing],
-        answers: list[PublishError | None],
+        results: list[PublishError | None],
     ) -> None:
-        """Move the messages from `batch` to `answers`. The server refuses a script as a whole for one value or key, so
-        the messages are then sent again without it."""
-        by_name = False
+        """Send the messages of `batch`, remove them from it, and store their errors in `results`.
+
+        The server refuses a script as a whole for one value or key, so the other messages are then sent again without
+        it.
+        """
+        one_name_at_a_time = False
         while batch:
             part = batch
-            if by_name:
+            if one_name_at_a_time:
                 name = next(iter(batch.values()))[0]
-                part = {at: one for at, one in batch.items() if one[0] == name}
-            names = {one[0] for one in part.values()}
-            places = list(part)
+                part = {index: arguments for index, arguments in batch.items() if arguments[0] == name}
+            names = {arguments[0] for arguments in part.values()}
+            indexes = list(part)
             try:
-                keys = [key for name in names for key in (name, LATER + name)]
-                for at, why in await self._client.run(script, keys, *chain.from_iterable(part.values())):
-                    answers[places[at]] = self._refusal(text(why), messages[places[at]])
+                keys = [key for name in names for key in (name, LATER_PREFIX + name)]
+                for index, reason in await self._client.run(script, keys, *chain.from_iterable(part.values())):
+                    results[indexes[index]] = self._refusal(to_text(reason), messages[indexes[index]])
                 if script is _PUBLISH:
-                    self._ceiling = None
+                    self._memory_ceiling = None
             except Oversized as error:
                 # A name is also a part of a key, which is longer.
-                places = [at for at, one in part.items() if error.size <= max(map(len, (*one, LATER + one[0])))]
-                for at in places:
-                    answers[at] = _error(TooLarge, error, messages[at])
+                indexes = [
+                    index
+                    for index, arguments in part.items()
+                    if error.size <= max(map(len, (*arguments, LATER_PREFIX + arguments[0])))
+                ]
+                for index in indexes:
+                    results[index] = _publish_error(TooLarge, error, messages[index])
             except Forbidden as error:
                 if len(names) > 1:
-                    by_name = True
+                    one_name_at_a_time = True
                     continue
                 await self._client.run(script, ())  # raises unless the name is the reason
-                for at in places:
-                    answers[at] = _error(Rejected, error, messages[at])
-            for at in places:
-                del batch[at]
+                for index in indexes:
+                    results[index] = _publish_error(Rejected, error, messages[index])
+            for index in indexes:
+                del batch[index]
 
-    def _arguments(self, m: Outgoing) -> _Arguments:
-        if len(m.body) > self._max_body and not m.stored:
-            why = f"its body has {len(m.body)} bytes, and the limit is max_body={self._max_body}"
-            raise TooLarge(why, name=m.name, message_id=m.message_id)
-        message_id = raw(m.message_id)
-        key = b"" if m.key is None else b"k" + raw(m.key)
-        headers = packed(m.headers)
-        pause = b"%d" % math.ceil(m.delay * 1000) if m.delay > 0 else b"0"
-        return _key_of(m.name), pause, b"1" if m.kept else b"0", message_id, key, headers, m.body
+    def _script_arguments(self, message: Outgoing) -> _Arguments:
+        if len(message.body) > self._max_body and not message.stored:
+            reason = f"its body has {len(message.body)} bytes, and the limit is max_body={self._max_body}"
+            raise TooLarge(reason, name=message.name, message_id=message.message_id)
+        message_id = to_bytes(message.message_id)
+        key = b"" if message.key is None else b"k" + to_bytes(message.key)
+        headers = pack_headers(message.headers)
+        delay_ms = b"%d" % math.ceil(message.delay * 1000) if message.delay > 0 else b"0"
+        return (
+            _stream_key(message.name),
+            delay_ms,
+            b"1" if message.kept else b"0",
+            message_id,
+            key,
+            headers,
+            message.body,
+        )
 
-    def _refusal(self, why: str, message: Outgoing) -> PublishError:
-        if not why:
-            return _error(Unroutable, "no group has subscribed to this name", message)
-        if why.endswith("NODELAY"):
-            return _error(Rejected, "a channel has no delays", message)
-        if why.startswith("WRONGTYPE"):
-            why = "the key of this name holds something else than a stream; use another name or another database"
-            return _error(Rejected, f"{self._client.server}: {why}", message)
-        error = answered(why, self._client.server)
-        return _error(Unavailable if error.transient else Rejected, error, message)
+    def _refusal(self, reason: str, message: Outgoing) -> PublishError:
+        """Return the error for a message that the script has reported with this text."""
+        if not reason:
+            return _publish_error(Unroutable, "no group has subscribed to this name", message)
+        if reason.endswith("NODELAY"):
+            return _publish_error(Rejected, "a channel has no delays", message)
+        if reason.startswith("WRONGTYPE"):
+            reason = "the key of this name holds something else than a stream; use another name or another database"
+            return _publish_error(Rejected, f"{self._client.server}: {reason}", message)
+        error = translate_error(reason, self._client.server)
+        return _publish_error(Unavailable if error.transient else Rejected, error, message)

@@ -12,7 +12,7 @@ from streamfw.codec import JsonCodec
 from streamfw.contracts.broadcasts import ListenerGroups
 from streamfw.contracts.supervisor import Supervisor, supervisor_of
 from streamfw.engine.listening import feed
-from streamfw.engine.listening.hub import Hub
+from streamfw.engine.listening.hub import BroadcastHub
 from streamfw.errors import BrokerRefused, MessagesMissed, NotRunning
 from tests.unit.rig import FakeSource, away, prepared
 from tests.virtual_time import elapsed, until
@@ -33,7 +33,7 @@ class Server(ListenerGroups):
         self.published = SimpleNamespace(any=has_published, namesakes=set())
         broker = SimpleNamespace(connection_type=kind or Server, process_local=process_local)
         path = SimpleNamespace(preparer=SimpleNamespace(broadcasts=self.published), codec=JsonCodec())
-        self.hub = Hub(broker, lambda: self, path, set(subscribed), self.failures.append)
+        self.hub = BroadcastHub(broker, lambda: self, path, set(subscribed), self.failures.append)
 
     async def open_broadcast(self, subscription):
         self.opened_at.append(elapsed())

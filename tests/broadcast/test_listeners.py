@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, Broadcast, Message, subscriber
 from streamfw.engine.listening import feed, hub
-from streamfw.engine.listening.buffer import Buffer
+from streamfw.engine.listening.buffer import ListenerBuffer
 from streamfw.errors import MessagesMissed
 from streamfw.testing import TestApp
 from tests.helpers import PATIENCE, eventually
@@ -48,7 +48,7 @@ async def test_each_listener_learns_of_each_interruption_once(monkeypatch):
     async with App(broker="memory://").running() as app, AsyncExitStack() as stack:
         listeners = [await stack.enter_async_context(app.listen("prices", int, key=key)) for key in (None, "a", "a")]
         for turn in range(3):
-            await app._current.hubs["default"]._feeds[PRICES]._source.stop()
+            await app._current_run.hubs["default"]._feeds[PRICES]._source.stop()
             for listener in listeners:  # the first one has waited, and the others still had an old message
                 with pytest.raises(MessagesMissed, match="interrupted"):
                     await take(listener)
@@ -74,14 +74,14 @@ async def test_a_listener_keeps_the_newest_thousand_and_learns_of_each_loss():
 
 
 def test_a_buffer_drops_the_oldest_bodies_beyond_64_mib():
-    buffer = Buffer(None, 1000)
+    buffer = ListenerBuffer(None, 1000)
     for _ in range(2):
         assert [buffer.put(size, size * MIB) for size in (10, 20, 34)] == [0, 0, 0]
         assert not buffer.gap
         assert [buffer.put(size, size * MIB) for size in (30, 1, 100)] == [2, 1, 2]
         assert buffer.gap
         assert len(buffer) == 1
-        buffer.restart(None)
+        buffer.reset(None)
 
 
 @pytest.mark.parametrize(("order", "expected"), [(None, [10, 20, 30]), ("key", [20, 30, 10])])
@@ -100,7 +100,7 @@ async def test_a_handler_has_its_workers_and_its_order(order, expected):
 
 
 def test_the_limits_of_the_manual():
-    assert (hub._FOR_HANDLER, hub.ABANDONED) == (10_000, 5 * 60)
+    assert (hub._HANDLER_BUFFER_SIZE, hub.ABANDONED_AFTER) == (10_000, 5 * 60)
 
 
 @on_databases
@@ -111,15 +111,15 @@ async def test_a_publisher_removes_only_abandoned_groups_of_broadcasts(local_url
     async def is_swept():
         return PRICES not in await names()
 
-    monkeypatch.setattr(hub, "SWEEP", 0.01)
+    monkeypatch.setattr(hub, "SWEEP_INTERVAL", 0.01)
     async with App(broker=local_url).running() as app:
         for name in (PRICES, "prices"):
             await add_groups(app, name, "listener-1", "listener-2", "listener-3")
             await app.publish(name, 1)
-        await app.connection().remove_listeners("listener-1", hub.ABANDONED)
+        await app.connection().remove_listeners("listener-1", hub.ABANDONED_AFTER)
         assert (await names()).count(PRICES) == 2
 
-        monkeypatch.setattr(hub, "ABANDONED", 0.0)
+        monkeypatch.setattr(hub, "ABANDONED_AFTER", 0.0)
         await eventually(is_swept)
         assert await names() == ["prices"] * 3
         assert len(await waiting(app, "prices", "listener-1")) == 1

@@ -183,8 +183,8 @@ async def test_a_listener_learns_of_an_outage_when_it_is_over(new_app, name, sit
 
 @on(*DATABASES)
 async def test_a_process_that_was_taken_for_dead_learns_of_its_gap(new_app, name, monkeypatch):
-    monkeypatch.setattr(sql_connection, "_NOTE_READERS", 0.1)
-    monkeypatch.setattr(queue_source, "_SEEN", 0.1)
+    monkeypatch.setattr(sql_connection, "_MAINTENANCE_SECONDS", 0.1)
+    monkeypatch.setattr(queue_source, "_SEEN_INTERVAL_SECONDS", 0.1)
     async with new_app().running() as other:
         async with new_app().running() as web, web.listen(name, int) as listener:
             await other.connection().remove_listeners("", -60)
@@ -276,12 +276,12 @@ asyncio.run(main())
 async def test_a_publisher_removes_the_group_of_a_killed_process(new_app, name, site, monkeypatch):
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", KILLED, site.url, name)
     assert await process.wait() == -9
-    monkeypatch.setattr(hub, "SWEEP", 0.05)
+    monkeypatch.setattr(hub, "SWEEP_INTERVAL", 0.05)
     async with new_app().running() as app, asyncio.timeout(PATIENCE):
         await app.publish(name, 1)
         await app.publish(site.name, 1)
         assert await stored(app, name) == [1]
-        monkeypatch.setattr(hub, "ABANDONED", 0.0)
+        monkeypatch.setattr(hub, "ABANDONED_AFTER", 0.0)
         while await stored(app, name):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         assert await stored(app, site.name) == [1]

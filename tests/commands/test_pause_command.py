@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, Shared, subscriber
 from streamfw.app import pausing
 from streamfw.errors import BrokerUnavailable
-from streamfw.observe.http.server import OneProcess, serving
+from streamfw.observe.http.server import SingleProcess, serving
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_sqlite.connection import SqliteConnection
 from tests.dashboard.kit import TOKEN, form_of, visiting
@@ -26,7 +26,7 @@ class Shop:
     def __init__(self, monkeypatch):
         self.handled, self._module = [], SimpleNamespace()
         monkeypatch.setitem(sys.modules, "paused_shop", self._module)
-        monkeypatch.setattr(pausing, "EVERY", 0.02)
+        monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
 
     def app(self, source="orders", name="shop", **options):
         def make():
@@ -110,7 +110,7 @@ async def test_a_pause_of_one_process_and_a_stored_one_are_lifted_apart(shop, tm
 
         await shop.run("pause", "orders", "--broker", app.broker().url)
         await eventually(lambda: app.build().subscribers[0].paused_everywhere)
-        with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), TOKEN) as port:
+        with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
             async with httpx.AsyncClient(headers={"Authorization": f"Bearer {TOKEN}"}, trust_env=False) as client:
                 answer = (await client.post(f"http://127.0.0.1:{port}/subscribers/ship/resume", timeout=None)).json()
         assert (answer["paused"], "streamfw resume" in answer["reason"]) == (True, True)
@@ -202,10 +202,10 @@ async def test_one_group_of_a_log(shop, database, migrated):
 @pytest.mark.postgres
 async def test_an_idle_app_on_postgres_reads_the_pauses_once(shop, database, migrated, monkeypatch):
     async with shop.app(broker=database.dsn).running() as app:
-        watch, looks = app._current._pauses, []
-        would_tell = watch._sources_would_tell
-        monkeypatch.setattr("streamfw.app.pause_watch._RARELY", 3600)
-        monkeypatch.setattr(watch, "_sources_would_tell", lambda keeper: looks.append(0) or would_tell(keeper))
+        watch, looks = app._current_run._pauses, []
+        would_tell = watch._sources_would_report_pause
+        monkeypatch.setattr("streamfw.app.pause_watch._SLOW_POLL_SECONDS", 3600)
+        monkeypatch.setattr(watch, "_sources_would_report_pause", lambda keeper: looks.append(0) or would_tell(keeper))
         await eventually(lambda: len(looks) > 10)
         assert app.connection()._pauses._role.statements == 2  # the first one finds the table
 

@@ -34,7 +34,7 @@ on_databases = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def quickly(monkeypatch):
     for name in ("EVERY", "LOOK", "REFUSED"):
         monkeypatch.setattr(listing, name, 0.05)
-    monkeypatch.setattr(listing, "_REMOVING", 30)
+    monkeypatch.setattr(listing, "_REMOVE_TIMEOUT_SECONDS", 30)
     monkeypatch.setitem(sys.modules, "listed_shop", SimpleNamespace())
 
 
@@ -66,7 +66,7 @@ async def status(app, *words):
 
 async def until_listed(app, condition=bool, broker="default"):
     async def holds():
-        return condition(await presence.read_listed(app.connection(broker), "shop", broker))
+        return condition(await presence.read_stored_reports(app.connection(broker), "shop", broker))
 
     await eventually(holds)
 
@@ -101,10 +101,10 @@ async def test_behind_a_pooler(database, migrated):
 async def test_a_silent_process_is_named_and_then_forgotten(url, monkeypatch):
     async with shop(url).running() as app:
         await until_listed(app)
-        monkeypatch.setattr(presence, "SILENT", -1)
+        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", -1)
         out = await status(shop(url))
         assert ") is silent. Its last report" in out and "stopped" in out
-        monkeypatch.setattr(presence, "FORGOTTEN", -1)
+        monkeypatch.setattr(presence, "REPORT_LIFETIME_SECONDS", -1)
         assert "is silent" not in await status(shop(url))
 
 
@@ -114,7 +114,7 @@ async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
         await until_listed(app, is_in("idle"))
         (last,) = await app.connection().processes()
         killed = app.snapshot().run_id
-    monkeypatch.setattr(presence.Listed, "is_silent", property(lambda one: one.report.activity.run_id == killed))
+    monkeypatch.setattr(presence.StoredReport, "is_silent", property(lambda one: one.report.activity.run_id == killed))
     async with app.running(subscribe=False):
         await app.connection().note_process(killed, last.report)
         await app.publish_many("orders", [1, 2])
@@ -142,7 +142,7 @@ async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
 async def test_a_queue_of_several_killed_workers_is_named_once(url, monkeypatch):
     async with shop(url).running() as app, shop(url).running():
         await until_listed(app, lambda listed: len(listed) == 2)
-        monkeypatch.setattr(presence, "SILENT", -1)
+        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", -1)
         out = await status(shop(url))
     assert (out.count("is silent"), out.count("Start a worker")) == (2, 1)
 
@@ -151,8 +151,8 @@ async def test_a_queue_of_several_killed_workers_is_named_once(url, monkeypatch)
 async def test_a_worker_without_reports_has_taken_over(url, monkeypatch):
     async with shop(url).running() as app:
         await until_listed(app)
-        listed = presence.Listed
-        monkeypatch.setattr(presence, "Listed", lambda age, report: listed(age + 3600, report))
+        listed = presence.StoredReport
+        monkeypatch.setattr(presence, "StoredReport", lambda age, report: listed(age + 3600, report))
         out = await status(shop(url))
     assert "is silent" in out
     assert "stopped" not in out and "Start a worker" not in out
@@ -188,7 +188,7 @@ async def test_the_dashboard_counts_whole_attempts(url):
 
 
 async def test_status_keeps_an_error_that_the_row_withholds_and_the_broker_knows(url, tmp_path, monkeypatch):
-    monkeypatch.setattr(refusals, "LASTS", 0)
+    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0)
 
     @subscriber("mails")
     async def mail(order: int) -> None: ...
@@ -258,8 +258,10 @@ async def test_without_the_table_or_the_right_it_says_so_once(url, kind, lack, r
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_a_forbidden_migration_is_tried_once(url, database, monkeypatch, caplog):
     tries = []
-    migrated = processes.migrated
-    monkeypatch.setattr(processes, "migrated", lambda *args, **options: tries.append(1) or migrated(*args, **options))
+    migrated = processes.apply_migrations
+    monkeypatch.setattr(
+        processes, "apply_migrations", lambda *args, **options: tries.append(1) or migrated(*args, **options)
+    )
     sql = await database.connect()
     await sql.execute("drop table streamfw.process, streamfw.processes_migration")
     await sql.execute("revoke create on schema streamfw from current_user")
@@ -327,7 +329,7 @@ async def test_a_file_that_cannot_be_written_is_named_once(url, tmp_path, caplog
 
 
 async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatch):
-    monkeypatch.setattr(listing, "EVERY", 600)
+    monkeypatch.setattr(listing, "REPORT_INTERVAL_SECONDS", 600)
     async with shop(url).running() as app:
         await until_listed(app)
         await app.pause("ship")
@@ -336,8 +338,8 @@ async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatc
 
 @pytest.mark.slow
 async def test_a_hundred_processes(url, monkeypatch):
-    monkeypatch.setattr(listing, "EVERY", 5)
-    monkeypatch.setattr(listing, "LOOK", 1)
+    monkeypatch.setattr(listing, "REPORT_INTERVAL_SECONDS", 5)
+    monkeypatch.setattr(listing, "CHECK_INTERVAL_SECONDS", 1)
     async with AsyncExitStack() as stack:
         apps = [await stack.enter_async_context(shop(url).running()) for _ in range(100)]
         await until_listed(apps[0], lambda listed: len(listed) == 100)
@@ -353,7 +355,7 @@ def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monk
         running = start("service:app", "--workers", "2", STREAMFW_BROKERS__DEFAULT__URL=url)
         frozen, other = running.until_noted("ran", 2)
         running.until(lambda: shown().count("ready") == 2, "both are listed")
-        monkeypatch.setattr(presence, "SILENT", 3)
+        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", 3)
         os.kill(frozen, signal.SIGSTOP)
         try:
             running.until(lambda: re.findall(r"Process (\d+) .* is silent", shown()) == [str(frozen)], "one is silent")

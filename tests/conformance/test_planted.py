@@ -13,7 +13,7 @@ import pytest
 from streamfw.broker import Exemption
 from streamfw.testing.conformance import PromiseConformance
 from streamfw.testing.conformance._processes import launcher
-from streamfw.testing.conformance._promise_kit import missing_hook
+from streamfw.testing.conformance._promise_kit import report_missing_hook
 from streamfw_redis import RedisBroker
 
 from .table_broker import BUGS, TableBroker, TableConnection
@@ -176,7 +176,7 @@ async def test_an_exception_to_repeats_leaves_the_order_tested(launch, tmp_path)
 def test_a_suite_for_a_built_in_broker_needs_no_hook():
     """Released suites run our brokers on other servers, and know no hook."""
     with pytest.raises((pytest.skip.Exception, NotImplementedError)) as ended:
-        missing_hook(RedisBroker("redis://127.0.0.1:1"), "a hook is missing")
+        report_missing_hook(RedisBroker("redis://127.0.0.1:1"), "a hook is missing")
     assert ended.type is pytest.skip.Exception
 
 

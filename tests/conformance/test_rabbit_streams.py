@@ -65,7 +65,7 @@ class TestStreams(DeliveryConformance, SettlementConformance, OrderConformance, 
 
     @pytest.fixture(autouse=True)
     def quickly(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(stream_readership, "STAND_BY", 0.1)
+        monkeypatch.setattr(stream_readership, "STANDBY_RETRY_SECONDS", 0.1)
 
     async def interrupt(self, broker: Broker) -> bool:
         await asyncio.to_thread(self.facts.close_connections)

@@ -9,7 +9,7 @@ from streamfw import App, UnitConnection, subscriber
 from streamfw.inbox import Inbox
 from streamfw.memory import MemoryBroker
 from streamfw.outbox import Tracked
-from streamfw.testing._memory import StandIn
+from streamfw.testing._memory import FakeBroker
 from streamfw.testing.conformance import StoreConformance
 from tests.helpers import eventually
 
@@ -31,7 +31,7 @@ class TestSqlite(StoreConformance):
 class TestTheStoreOfTestApp(StoreConformance):
     @pytest.fixture
     def broker(self):
-        return StandIn("db", None, None)
+        return FakeBroker("db", None, None)
 
 
 @pytest.mark.parametrize(("kind", "method"), [(Unit, "belongs_to"), (SqliteTracked, "add_in")])

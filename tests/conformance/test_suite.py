@@ -20,7 +20,7 @@ from streamfw.broker import Broker, Delivery, Settlement, Subscription
 from streamfw.errors import BrokerClosed, PublishError, Rejected, SettleError
 from streamfw.memory import broker as memory
 from streamfw.memory.broker import MemoryBroker, MemoryConnection, MemorySource
-from streamfw.memory.store import Queue, Store, Stored
+from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 from streamfw.message import Headers, Outgoing
 from streamfw.observe.promises import PROMISES
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Retry
@@ -39,7 +39,7 @@ def found_by(*tests: str) -> Callable[[Fault], Fault]:
 
 
 settle, fetch, close, stop = MemorySource.settle, MemorySource.fetch, MemorySource.close, MemorySource.stop
-publish, add, put, bury = MemoryConnection.publish, Store.add, Queue.put, Store.bury
+publish, add, put, bury = MemoryConnection.publish, MemoryStore.add, MemoryQueue.put, MemoryStore.dead_letter
 
 
 def changing_outcomes(patch: pytest.MonkeyPatch, change: Callable[[Settlement], Settlement | None]) -> None:
@@ -77,28 +77,28 @@ def it_can_more_than_it_says(patch: pytest.MonkeyPatch) -> None:
 
 @found_by("test_lanes", "test_nobody_overtakes_what_is_out")
 def it_says_more_than_it_can(patch: pytest.MonkeyPatch) -> None:
-    def no_order(self: Queue, member: object, ordered: bool) -> None:
+    def no_order(self: MemoryQueue, member: object, ordered: bool) -> None:
         member._ordered = False  # type: ignore[attr-defined]
         self._members[member] = False
 
-    patch.setattr(Queue, "join", no_order)
+    patch.setattr(MemoryQueue, "join", no_order)
 
 
 @found_by("test_nobody_overtakes_what_is_out", "test_a_key_is_in_order_over_the_members")
 def every_member_of_an_ordered_group_takes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Queue, "serves", lambda self, member: True)
+    patch.setattr(MemoryQueue, "serves", lambda self, member: True)
 
-    def wake_all(self: Queue) -> None:
-        for member in list(self._waiting):
+    def wake_all(self: MemoryQueue) -> None:
+        for member in list(self._waiters):
             self.interrupt(member)
 
-    patch.setattr(Queue, "wake", wake_all)
+    patch.setattr(MemoryQueue, "wake", wake_all)
 
 
 @found_by("test_unsettled_deliveries_come_back_when_their_source_closes", "test_a_cancelled_handler_settles_nothing")
 def close_acknowledges_what_is_out(patch: pytest.MonkeyPatch) -> None:
     async def acknowledging(self: MemorySource) -> None:
-        self._out.clear()
+        self._in_flight.clear()
         await close(self)
 
     patch.setattr(MemorySource, "close", acknowledging)
@@ -107,7 +107,7 @@ def close_acknowledges_what_is_out(patch: pytest.MonkeyPatch) -> None:
 @found_by("test_unsettled_deliveries_come_back_when_their_source_closes", "test_a_cancelled_handler_settles_nothing")
 def close_counts_an_attempt(patch: pytest.MonkeyPatch) -> None:
     async def counting(self: MemorySource) -> None:
-        for delivery in self._out.values():
+        for delivery in self._in_flight.values():
             delivery.attempt += 1
         await close(self)
 
@@ -146,11 +146,11 @@ def a_pending_fetch_outlives_its_connection(patch: pytest.MonkeyPatch) -> None:
 
 @found_by("test_messages_of_one_key_come_in_the_order_published")
 def the_last_comes_first(patch: pytest.MonkeyPatch) -> None:
-    def first(self: Queue, stored: Stored, due: float | None = None) -> None:
-        self._fresh.appendleft(stored)
+    def first(self: MemoryQueue, stored: StoredMessage, due: float | None = None) -> None:
+        self._new_messages.appendleft(stored)
         self.wake()
 
-    patch.setattr(Queue, "put", first)
+    patch.setattr(MemoryQueue, "put", first)
 
 
 @found_by("test_fetch_never_brings_more_than_asked", "test_a_handler_gets_what_the_app_published")
@@ -172,44 +172,44 @@ def fetch_ignores_the_bytes(patch: pytest.MonkeyPatch) -> None:
 
 @found_by("test_what_was_published_before_the_first_group", "test_a_dead_letter_that_nobody_subscribes_to_is_kept")
 def nothing_is_kept_for_the_first_group(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Store, "queues", lambda self, name: self.topics.setdefault(name, {}))
+    patch.setattr(MemoryStore, "queues", lambda self, name: self.topics.setdefault(name, {}))
 
 
 @found_by("test_every_group_gets_every_message", "test_every_group_handles_every_message")
 def groups_share_one_queue(patch: pytest.MonkeyPatch) -> None:
-    register = Store.register
-    patch.setattr(Store, "register", lambda self, name, group: register(self, name, "all"))
+    register = MemoryStore.register
+    patch.setattr(MemoryStore, "register", lambda self, name, group: register(self, name, "all"))
 
 
 @found_by("test_headers_survive_byte_for_byte_or_are_refused")
 def header_names_are_lowered(patch: pytest.MonkeyPatch) -> None:
-    def lowered(self: Store, message: Outgoing, size: int, stamp: float) -> None:
+    def lowered(self: MemoryStore, message: Outgoing, size: int, stamp: float) -> None:
         pairs = tuple((name.lower(), value) for name, value in message.headers.pairs)
         add(self, msgspec.structs.replace(message, headers=Headers.of(pairs)), size, stamp)
 
-    patch.setattr(Store, "add", lowered)
+    patch.setattr(MemoryStore, "add", lowered)
 
 
 @found_by("test_keys_survive_or_are_refused")
 def an_empty_key_is_none(patch: pytest.MonkeyPatch) -> None:
-    def emptied(self: Store, message: Outgoing, size: int, stamp: float) -> None:
+    def emptied(self: MemoryStore, message: Outgoing, size: int, stamp: float) -> None:
         add(self, msgspec.structs.replace(message, key=message.key or None), size, stamp)
 
-    patch.setattr(Store, "add", emptied)
+    patch.setattr(MemoryStore, "add", emptied)
 
 
 @found_by("test_bodies_survive_byte_for_byte")
 def bodies_are_stripped(patch: pytest.MonkeyPatch) -> None:
-    def stripped(self: Store, message: Outgoing, size: int, stamp: float) -> None:
+    def stripped(self: MemoryStore, message: Outgoing, size: int, stamp: float) -> None:
         add(self, msgspec.structs.replace(message, body=message.body.strip(b"\x00")), size, stamp)
 
-    patch.setattr(Store, "add", stripped)
+    patch.setattr(MemoryStore, "add", stripped)
 
 
 @found_by("test_one_bad_message_fails_alone", "test_one_bad_message_among_concurrent_publishes_fails_alone")
 def one_bad_message_fails_the_call(patch: pytest.MonkeyPatch) -> None:
     async def together(self: MemoryConnection, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        if any(map(self._refuse, messages)):
+        if any(map(self._permanent_error, messages)):
             return [Rejected("one of them is bad", name=m.name, message_id=m.message_id) for m in messages]
         return await publish(self, messages)
 
@@ -218,45 +218,49 @@ def one_bad_message_fails_the_call(patch: pytest.MonkeyPatch) -> None:
 
 @found_by("test_a_body_over_the_limit", "test_one_bad_message_fails_alone")
 def too_large_is_taken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(MemoryConnection, "_refuse", lambda self, message: None)
+    patch.setattr(MemoryConnection, "_permanent_error", lambda self, message: None)
 
 
 @found_by("test_priorities_where_there_are_any")
 def priorities_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    def plain(self: Queue, stored: Stored, due: float | None = None) -> None:
+    def plain(self: MemoryQueue, stored: StoredMessage, due: float | None = None) -> None:
         stored.priority = 0
         put(self, stored, due)
 
-    patch.setattr(Queue, "put", plain)
+    patch.setattr(MemoryQueue, "put", plain)
 
 
 @found_by("test_a_dead_letter_tells_its_origin", "test_attempts_end_in_the_dead_letter")
 def a_dead_letter_loses_its_headers(patch: pytest.MonkeyPatch) -> None:
-    def bare(self: Store, stored: Stored, attempt: int, queue: Queue, name: str, outcome: DeadLetter) -> None:
+    def bare(
+        self: MemoryStore, stored: StoredMessage, attempt: int, queue: MemoryQueue, name: str, outcome: DeadLetter
+    ) -> None:
         stored.headers = Headers()
         bury(self, stored, attempt, queue, name, outcome)
 
-    patch.setattr(Store, "bury", bare)
+    patch.setattr(MemoryStore, "dead_letter", bare)
 
 
 @found_by("test_attempts_in_an_order_end_in_the_dead_letter")
 def a_dead_letter_forgets_attempts_in_place(patch: pytest.MonkeyPatch) -> None:
-    def first(self: Store, stored: Stored, attempt: int, queue: Queue, name: str, outcome: DeadLetter) -> None:
+    def first(
+        self: MemoryStore, stored: StoredMessage, attempt: int, queue: MemoryQueue, name: str, outcome: DeadLetter
+    ) -> None:
         bury(self, stored, 1, queue, name, outcome)
 
-    patch.setattr(Store, "bury", first)
+    patch.setattr(MemoryStore, "dead_letter", first)
 
 
 @found_by("test_one_message_id_twice_is_two_messages")
 def an_id_is_taken_once(patch: pytest.MonkeyPatch) -> None:
     seen: set[str] = set()
 
-    def once(self: Store, message: Outgoing, size: int, stamp: float) -> None:
+    def once(self: MemoryStore, message: Outgoing, size: int, stamp: float) -> None:
         if message.message_id not in seen:
             seen.add(message.message_id)
             add(self, message, size, stamp)
 
-    patch.setattr(Store, "add", once)
+    patch.setattr(MemoryStore, "add", once)
 
 
 @found_by("test_close_includes_stop")
@@ -277,13 +281,13 @@ def a_connection_forgets_its_sources(patch: pytest.MonkeyPatch) -> None:
 
 @found_by("test_dead_letters_are_listed_requeued_and_purged")
 def requeue_goes_to_every_group(patch: pytest.MonkeyPatch) -> None:
-    def publish_again(self: Store, letter: Stored) -> bool:
+    def publish_again(self: MemoryStore, letter: StoredMessage) -> bool:
         name = letter.headers["streamfw-origin"]
         message = Outgoing(name=name, body=letter.body, message_id=letter.message_id, key=letter.key)
         add(self, message, letter.size, letter.timestamp)
         return True
 
-    patch.setattr(Store, "unbury", publish_again)
+    patch.setattr(MemoryStore, "requeue_dead_letter", publish_again)
 
 
 @found_by("test_no_password_in_descriptions_and_errors")

@@ -9,7 +9,7 @@ from .kit import shop, visiting
 @pytest.fixture(autouse=True)
 def no_rest(monkeypatch):
     """A stalled machine must not make the dashboard rest for minutes."""
-    monkeypatch.setattr(watching, "REST", 0)
+    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
 
 
 @pytest.fixture

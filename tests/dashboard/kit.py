@@ -14,7 +14,7 @@ from streamfw import App, subscriber
 from streamfw.contracts.administration import Administration
 from streamfw.dashboard import Dashboard
 from streamfw.jobs import Finished, Jobs, Progress
-from streamfw.observe.http.server import listening_at
+from streamfw.observe.http.server import listen_on
 from tests.helpers import eventually
 
 TOKEN = "open-sesame-0815"
@@ -156,7 +156,7 @@ async def visiting(target, **options):
 @asynccontextmanager
 async def served(web):
     """Serve on a free port, and yield the URL."""
-    with listening_at("127.0.0.1", 0) as socket:
+    with listen_on("127.0.0.1", 0) as socket:
         server = uvicorn.Server(uvicorn.Config(web, log_config=None, ws="none", timeout_graceful_shutdown=5))
         task = asyncio.create_task(server._serve([socket]))  # `serve` would take over the signals
         await eventually(lambda: server.started)

@@ -66,7 +66,9 @@ async def test_a_cookie_expires_and_cannot_be_forged(app, monkeypatch):
         for forged in ("9" + value, value[:-1], "", "..", TOKEN):
             assert (await visitor.get("/", headers={"cookie": f"{name}={forged}"})).status_code == 401
         assert (await visitor.get("/")).status_code == 200
-        monkeypatch.setattr(access, "time", type("Later", (), {"time": lambda: time.time() + access.SESSION + 1}))
+        monkeypatch.setattr(
+            access, "time", type("Later", (), {"time": lambda: time.time() + access.SESSION_SECONDS + 1})
+        )
         assert (await visitor.get("/")).status_code == 401
 
 

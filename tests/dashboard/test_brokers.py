@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, every, subscriber
 from streamfw.memory import MemoryBroker
-from streamfw.observe.http.server import OneProcess, serving
+from streamfw.observe.http.server import SingleProcess, serving
 from streamfw_postgres import Queue
 from tests.helpers import eventually
 
@@ -32,7 +32,7 @@ def url(request, tmp_path):
 async def test_an_operator_finds_requeues_purges_and_pauses(url):
     name = f"orders-{uuid4().hex[:8]}"
     app, dead = shop(url, name, group=name), f"{name}.dead"
-    with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), TOKEN) as port:
+    with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
         async with app.running(), visiting(shop(url, name, group=name), processes=[str(port)], interval=0.5) as visitor:
             await fail(app, "no stock", "no stock", "no card", name=name)
             await visitor.sees("/", f"3 dead letters in {dead}")

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from streamfw.observe.http.server import listening_at
+from streamfw.observe.http.server import listen_on
 from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually_blocking
 
@@ -56,6 +56,6 @@ def test_the_demo_has_live_traffic():
 def test_mistakes(options, words, tmp_path, monkeypatch):
     monkeypatch.delenv("STREAMFW_HTTP_TOKEN", raising=False)
     run = commands_on("sqlite:///shop.db", tmp_path, monkeypatch, columns=300)
-    with listening_at("127.0.0.1", 0) as taken:
+    with listen_on("127.0.0.1", 0) as taken:
         code, _, error = run("dashboard", *(one.replace("TAKEN", str(taken.getsockname()[1])) for one in options))
     assert code == 1 and words in error

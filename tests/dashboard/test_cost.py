@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw.util import pace
-from streamfw.util.pace import Pace
+from streamfw.util.pace import MeasurementPace
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.admin.queues import ESTIMATE_SQL
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.admin.queues import ESTIMATED_STATUS_SQL
+from streamfw_postgres.schema.identifiers import with_schema
 from tests.helpers import eventually
 
 from .kit import visiting
@@ -56,7 +56,7 @@ async def test_it_disconnects_without_viewers_and_starts_again(broker, monkeypat
             await visitor.sees("/waiting?name=q1&group=shop", "empty body")
         assert len(broker.made) == 2
         with monkeypatch.context() as patch:
-            patch.setattr(pace, "IDLE", 0)
+            patch.setattr(pace, "WANTED_FOR_SECONDS", 0)
             await eventually(lambda: all(one._task.done() for one in visitor.dashboard._site.watchers))
         assert all(one.closed for one in broker.made)
         await visitor.get("/")
@@ -64,7 +64,7 @@ async def test_it_disconnects_without_viewers_and_starts_again(broker, monkeypat
 
 
 async def test_during_a_rest_it_only_checks_the_connection(broker, monkeypatch):
-    monkeypatch.setattr(Pace, "rest_after", lambda self, seconds: 3600.0)
+    monkeypatch.setattr(MeasurementPace, "cooldown_after", lambda self, seconds: 3600.0)
     async with visiting(broker, interval=0.01) as visitor:
         await visitor.sees("/", "every 1 h")
         (connection,), (watcher,) = broker.made, visitor.dashboard._site.brokers
@@ -85,7 +85,9 @@ async def test_estimates_agree_with_the_count_and_read_few_rows(broker, database
         delete from streamfw.message where created_at > now() - interval '1 day'
           and consumer in (select id from streamfw.consumer where queue in ('q1', 'q2', 'q3'));
         analyze streamfw.message""")
-    (plan,) = json.loads(await sql.fetchval(f"explain (analyze, format json) {placed(ESTIMATE_SQL, 'streamfw')}"))
+    (plan,) = json.loads(
+        await sql.fetchval(f"explain (analyze, format json) {with_schema(ESTIMATED_STATUS_SQL, 'streamfw')}")
+    )
     await sql.close()
     assert rows_scanned(plan["Plan"]) < 2.1 * 30_200  # not once per queue, although the statistics know only one
     async with broker.connect() as connection:

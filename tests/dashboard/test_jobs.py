@@ -51,7 +51,7 @@ async def test_the_list_is_filtered_and_paged(app, visitor, monkeypatch):
     assert "There are no dead jobs with the name assemble" in text_of(
         await visitor.get("/jobs?name=assemble&state=dead")
     )
-    monkeypatch.setattr("streamfw.dashboard.jobs.ROWS", 4)
+    monkeypatch.setattr("streamfw.dashboard.jobs.JOBS_PER_PAGE", 4)
     first = await visitor.get("/jobs")
     second = await visitor.get(links_of(first, "Older")[0])
     assert listed(first) + listed(second) == every and not links_of(second, "Older")
@@ -89,7 +89,7 @@ async def test_a_dead_job_is_retried_alone(app, with_app):
         return len(await letters_of(app, "parts.dead")) == 2
 
     async def failed_again():
-        return (await app.jobs.get(ids["dead"])).started > before.started
+        return (await app.jobs.get(ids["dead"])).started_at > before.started
 
     ids = await with_jobs(app)
     await eventually(dead)

@@ -109,7 +109,7 @@ async def test_letters_are_paged_searched_and_all_requeued(app, visitor):
 
 
 async def test_more_letters_than_a_page_reads_can_be_requeued_but_not_purged(app, visitor, monkeypatch):
-    monkeypatch.setattr(letters, "MOST", 2)
+    monkeypatch.setattr(letters, "MAX_LETTERS_READ", 2)
     await bury(app, 3)
     await visitor.sign_in()
     page = await visitor.sees("/letters?name=orders.dead", "the oldest 2 letters", "There are more")

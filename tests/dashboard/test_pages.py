@@ -13,7 +13,7 @@ from streamfw.dashboard import Dashboard
 from streamfw.dashboard.brokers import BrokerWatcher
 from streamfw.dashboard.charts import chart
 from streamfw.dashboard.problems import problems_of
-from streamfw.dashboard.processes import Port, ProcessWatcher
+from streamfw.dashboard.processes import HttpEndpoint, ProcessWatcher
 from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
 from streamfw.errors import CommandError, ConfigError
@@ -24,7 +24,7 @@ from streamfw.observe.findings import WORDS
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.activity import Activity, SubscriberActivity
 from streamfw.observe.http.reports import Report
-from streamfw.observe.http.server import OneProcess, listening_at, serving
+from streamfw.observe.http.server import SingleProcess, listen_on, serving
 from streamfw.outbox.outbox import Outbox
 
 from .kit import TOKEN, shop, text_of, visiting
@@ -42,7 +42,7 @@ def watcher_of(*readings):
     broker = BrokerWatcher(service, service.places[0], 2.0)
     for number, facts in enumerate(readings):
         facts = {"name": "orders", "group": "shop", "broker": "", "dead_letters": False, **facts}
-        broker._note(number * 40.0, [Depth(**facts)])
+        broker._record_reading(number * 40.0, [Depth(**facts)])
     return broker
 
 
@@ -119,7 +119,7 @@ def test_a_subscriber_is_idle_only_if_it_has_handled_nothing_since_its_last_repo
 
 
 def test_a_chart_keeps_its_peak_when_it_leaves_points_out():
-    drawn = chart([[(at, 700 if at == 301 else 0) for at in range(600)]], now=600, most=40)
+    drawn = chart([[(at, 700 if at == 301 else 0) for at in range(600)]], now=600, max_points=40)
     assert (drawn.top, drawn.seconds) == (800, 600)
     assert "50.2 12.5" in drawn.lines[0].path and drawn.lines[0].path.count("L") <= 42
 
@@ -154,7 +154,7 @@ async def test_a_paused_subscriber_is_the_reason(app):
 
 
 async def test_failures_and_durations_come_through_the_port(app):
-    with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), "another token") as port:
+    with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), "another token") as port:
         async with visiting(shop(MemoryBroker()), processes=[f"http://127.0.0.1:{port}/"]) as visitor:
             await visitor.sign_in()
             page = await visitor.sees("/subscribers", "idle", f"127.0.0.1:{port}")
@@ -165,7 +165,7 @@ async def test_failures_and_durations_come_through_the_port(app):
 
 
 async def test_the_port_tells_its_activity_under_a_foreign_name_only_for_the_token(app, monkeypatch):
-    with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), TOKEN) as port:
+    with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client:
             for host, status in (("localhost", 200), ("[::1]:1", 200), ("shop.example", 403), ("127.0.0.1.a", 403)):
                 assert (await client.get("/activity", headers={"host": host})).status_code == status
@@ -176,13 +176,13 @@ async def test_the_port_tells_its_activity_under_a_foreign_name_only_for_the_tok
                     assert ["reason" in one for one in process["states"].values()] == [host == "localhost"]
         connect = socket.create_connection
         monkeypatch.setattr(socket, "create_connection", lambda to, *more: connect(("127.0.0.1", port), *more))
-        assert await Port(f"shop.example:{port}", TOKEN).reports()
+        assert await HttpEndpoint(f"shop.example:{port}", TOKEN).reports()
         with pytest.raises(CommandError, match="use its IP address"):
-            await Port(f"shop.example:{port}", None).reports()
+            await HttpEndpoint(f"shop.example:{port}", None).reports()
 
 
 async def test_a_process_that_is_away_is_a_problem(app):
-    with listening_at("127.0.0.1", 0) as closed:
+    with listen_on("127.0.0.1", 0) as closed:
         closed.shutdown(2)  # refuses connections
         async with visiting(app, processes=[f"127.0.0.1:{closed.getsockname()[1]}"]) as visitor:
             await visitor.sees("/", "1 problem", "The app at 127.0.0.1:")
@@ -191,7 +191,7 @@ async def test_a_process_that_is_away_is_a_problem(app):
 @pytest.mark.parametrize("address", ["", "shop", "shop:x", "99999", "ftp://shop:1", "http://me:hunter2@shop:1", "[::1"])
 def test_a_wrong_address_of_a_process(address):
     with pytest.raises(ConfigError, match="streamfw run --http") as raised:
-        Port(address, TOKEN)
+        HttpEndpoint(address, TOKEN)
     assert "hunter2" not in str(raised.value)
 
 

@@ -11,7 +11,7 @@ import pytest
 from streamfw import App, DeadLetter, Retry, subscriber
 from streamfw.contracts.store.jobs import Record
 from streamfw.jobs import JobStore, ledger
-from streamfw.jobs.keys import key_of, run_key
+from streamfw.jobs.keys import key_of, report_key
 from streamfw.jobs.summary import count_jobs
 from streamfw.memory import MemoryBroker
 from tests.helpers import eventually
@@ -158,19 +158,19 @@ async def test_the_states_share_a_budget_of_entries(kind, request, monkeypatch):
 
     async with App(broker=store_url(kind, request)).running() as app:
         records = JobStore.of(app.connection()).jobs()
-        monkeypatch.setattr(ledger, "LEASE", 3600.0)
+        monkeypatch.setattr(ledger, "REPORT_LEASE", 3600.0)
         await add("a", "done", 450)
         await add("b", "dead", 7)
         await add("c", "waiting", 5)
-        await add("c", "running", 2, run_key)
+        await add("c", "running", 2, report_key)
         assert await counted() == {"done": "450", "dead": "7", "waiting": "3", "running": "2"}
         await add("a", "done", 1500)
         assert await counted() == {"done": "400+", "dead": "7", "waiting": "3", "running": "2"}
         assert await counted("b") == {"dead": "7"}
         await add("d", "waiting", 600)
-        await add("d", "running", 600, run_key)
+        await add("d", "running", 600, report_key)
         assert await counted("d") == {"running": "100+"}
-        monkeypatch.setattr(ledger, "LEASE", -1.0)  # as if the process were killed
+        monkeypatch.setattr(ledger, "REPORT_LEASE", -1.0)  # as if the process were killed
         assert await counted("c") == {"waiting": "3", "retrying": "2"}
 
 
@@ -195,8 +195,8 @@ async def test_no_age_depends_on_the_clock_of_the_dashboard(apart, monkeypatch):
     async with workshop("memory://") as app, visiting(app) as visitor:
         (id,) = await with_states(app, "running")
         rows = JobStore.of(app.connection()).jobs()._rows
-        await eventually(lambda: run_key(id) in rows)
-        monkeypatch.setattr(ledger, "LEASE", 36000.0)
+        await eventually(lambda: report_key(id) in rows)
+        monkeypatch.setattr(ledger, "REPORT_LEASE", 36000.0)
         JobStore.of(app.connection()).jobs()._table.epoch += 7200
         for path, words in (("/jobs", "2 h"), (f"/jobs?id={id}", "running for 2 h")):
             assert text_of(await visitor.get(path)).count(words) == (2 if path == "/jobs" else 1)

@@ -6,8 +6,8 @@ import pytest
 
 from streamfw import App, DeadLetter, subscriber
 from streamfw.memory import MemoryBroker
-from streamfw.observe.messages import matching
-from streamfw.util.task_names import task_in
+from streamfw.observe.messages import search_messages
+from streamfw.util.task_names import task_name_in
 from tests.helpers import eventually
 from tests.unit.jobs.kit import Detailed, reaches
 
@@ -42,7 +42,7 @@ async def test_jobs_letters_and_the_log_name_the_task(caplog):
         page = await visitor.get("/letters", params={"name": f"{QUEUE}.dead"})
         text = text_of(await visitor.get(links_of(page, "shop.send<")[0]))
         assert [id in text for id in ids] == [True, False, False]
-        assert matching(await letters_of(app, f"{QUEUE}.dead"), "task:shop") == []
+        assert search_messages(await letters_of(app, f"{QUEUE}.dead"), "task:shop") == []
     assert [one.task for one in caplog.records if one.name == "shop"] == ["shop.send", "shop.send_all", "<b>shop"]
 
 
@@ -58,4 +58,4 @@ async def test_jobs_letters_and_the_log_name_the_task(caplog):
     ],
 )
 def test_other_messages_have_no_task(name, body):
-    assert task_in(name, body) is None
+    assert task_name_in(name, body) is None

@@ -14,7 +14,7 @@ from streamfw.change import Change
 from streamfw.errors import Blocked
 from streamfw_postgres import PostgresBroker, Wal
 from streamfw_postgres.capture import DebeziumOptions, capture
-from streamfw_postgres.envelopes.forms import PlainForms
+from streamfw_postgres.envelopes.forms import PlainEncoders
 from tests.helpers import eventually
 from tests.postgres.wal.kit import app_of
 
@@ -166,8 +166,8 @@ async def test_a_refusing_target_shows_in_the_log_and_in_health(database, sql, m
 
 
 async def test_a_change_that_cannot_be_encoded_is_one_dead_letter(database, sql, monkeypatch):
-    row, dead = PlainForms.row, []
-    monkeypatch.setattr(PlainForms, "row", lambda self, one, change: 1 / int(change.key) and row(self, one, change))
+    row, dead = PlainEncoders.row, []
+    monkeypatch.setattr(PlainEncoders, "row", lambda self, one, change: 1 / int(change.key) and row(self, one, change))
     await sql.execute("create table t (id int primary key)")
     app, sent = capturing(database, envelope="row")
 

@@ -113,13 +113,13 @@ async def ship(order: int) -> None: ...
 
 
 def test_a_broker_that_cannot_count_is_named() -> None:
-    [reason] = emptiness.uncountable(App(ship, broker="amqp://127.0.0.1:1").build())
+    [reason] = emptiness.describe_uncountable_subscribers(App(ship, broker="amqp://127.0.0.1:1").build())
     assert "ship" in reason
     assert "is no database" in reason
 
 
 async def test_an_outage_is_not_empty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(emptiness, "_LONGEST", 0.0)
+    monkeypatch.setattr(emptiness, "_MAX_POLL_SECONDS", 0.0)
     app, outage = App(ship, broker="memory://"), SimpleNamespace(lasts=True, questions=0)
 
     def connection(name: str) -> object:

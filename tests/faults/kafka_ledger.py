@@ -64,7 +64,7 @@ class MemberLedger(LineFile):
         lines = []
         for identity, message in handled.items():
             assert isinstance(message, KafkaDelivery)
-            where = f"{message.partition} {message.offset} {self.owner(message.part)}"
+            where = f"{message.partition} {message.offset} {self.owner(message.owned_partition)}"
             lines.append(f"H {began} {now} {identity} {where} {number}")
         self.write(*lines)
 
@@ -103,8 +103,8 @@ class _Recorded(Membership):
         self.ledger.memberships.append(self)
 
     async def on_partitions_revoked(self, revoked: set[TopicPartition]) -> None:
-        if self.parts:
-            self.ledger.write(f"R {time.monotonic_ns()} {self.generation} {len(self.parts)}")
+        if self.partitions:
+            self.ledger.write(f"R {time.monotonic_ns()} {self.generation} {len(self.partitions)}")
         await super().on_partitions_revoked(revoked)
 
     def drop_all(self) -> None:
@@ -115,10 +115,10 @@ class _Recorded(Membership):
     async def take_over(self, assigned: Any) -> None:
         await super().take_over(assigned)
         # Nothing has suspended since the gate was opened.
-        kept = len(self._known & set(self.parts.values()))
+        kept = len(self._known & set(self.partitions.values()))
         self._note_new_owners()
         now = time.monotonic_ns()
-        self.ledger.write(f"A {now} {self.generation} {len(self.parts)} {kept} {len(self.parts) - kept}")
+        self.ledger.write(f"A {now} {self.generation} {len(self.partitions)} {kept} {len(self.partitions) - kept}")
 
     def restart(self, tp: TopicPartition, position: int) -> None:
         super().restart(tp, position)
@@ -126,17 +126,17 @@ class _Recorded(Membership):
 
     def _note_new_owners(self) -> None:
         now = time.monotonic_ns()
-        for part in self.parts.values():
+        for part in self.partitions.values():
             if part not in self._known:
                 owner = self.ledger.owner(part)
                 self.ledger.write(f"P {now} {self.generation} {part.tp.partition} {part.start} {owner}")
-        self._known = set(self.parts.values())
+        self._known = set(self.partitions.values())
 
-    def _end(self, part: OwnedPartition) -> None:
-        super()._end(part)
-        self.ledger.write(f"E {time.monotonic_ns()} {self.ledger.owner(part)} {self._how}")
-        if part.gaps:
-            self.ledger.write(f"G {part.tp.partition} {part.gaps}")
+    def _end_epoch(self, partition: OwnedPartition) -> None:
+        super()._end_epoch(partition)
+        self.ledger.write(f"E {time.monotonic_ns()} {self.ledger.owner(partition)} {self._how}")
+        if partition.gaps:
+            self.ledger.write(f"G {partition.tp.partition} {partition.gaps}")
 
 
 class _RecordedConsumer(GroupConsumer):

@@ -95,7 +95,7 @@ class RecordedLocks(RecordedSource):
     def __init__(self, source: RowLockSource, ledger: Ledger) -> None:
         super().__init__(source, ledger)
         self._messages: dict[int, str] = {}
-        source.held.ended = self._ended  # type: ignore[method-assign]
+        source.open_claims.on_committed = self._ended  # type: ignore[method-assign]
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         deliveries = cast("Sequence[PostgresDelivery]", await self._source.fetch(limit, max_bytes))
@@ -103,7 +103,7 @@ class RecordedLocks(RecordedSource):
         return deliveries
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        recorded = {id(s.delivery) for s in settlements if getattr(s.delivery.claim, "open", False)}  # type: ignore[attr-defined]
+        recorded = {id(s.delivery) for s in settlements if getattr(s.delivery.claim, "is_open", False)}  # type: ignore[attr-defined]
         errors = await self._source.settle(settlements)
         recorded.update(id(error.delivery) for error in errors)
         self._ledger.settled(
@@ -116,7 +116,7 @@ class RecordedLocks(RecordedSource):
         return errors
 
     def _ended(self, claim: LockedClaim) -> None:
-        self._ledger.settled([self._messages[row] for row in claim.finished])
+        self._ledger.settled([self._messages[row] for row in claim.acked_ids])
 
 
 class RecordedConnection(Connection):

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from streamfw import App
 from streamfw.contracts.administration import Administration
 from streamfw_nats import NatsBroker
-from streamfw_nats.names import durable_of
+from streamfw_nats.names import durable_name_of
 from tests.faults.lines import lines_of
 from tests.faults.pace import Pace
 from tests.faults.plan import fault_plan
@@ -48,7 +48,7 @@ class Servers:
     def has_all_groups(self):
         """Say whether the members, which start together, have created their groups and left no other consumer."""
         streams = self._server.api("STREAM.NAMES", {"subject": NAME})["streams"]
-        return streams and self.consumers() == sorted(durable_of(NAME, group) for group in GROUPS)
+        return streams and self.consumers() == sorted(durable_name_of(NAME, group) for group in GROUPS)
 
     def all_groups_have_caught_up(self):
         """Until that has happened, a restart of NATS before 2.9.16 can lose messages; see nats.md."""

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from itertools import pairwise
 
 from streamfw_postgres import PostgresBroker, QueueTable, migrate
-from streamfw_postgres.rowlock.source import IDLE
+from streamfw_postgres.rowlock.source import MIN_IDLE_TIMEOUT
 from tests.faults.findings import Judged
 from tests.faults.kills import Fleet
 from tests.faults.lines import lines_of
@@ -123,7 +123,7 @@ class OwnRun:
             self._idle.append(self._proxies.pop(name))
             await members.start()
         elif kind == SUSPENDED:  # the server ends the sessions of its locks too
-            lasts = max(LEASE, IDLE) + 1
+            lasts = max(LEASE, MIN_IDLE_TIMEOUT) + 1
             self._suspended[name] = asyncio.create_task(members.stand_still(name, lasts))
         elif kind == CUT:
             self._proxies[name].cut()
@@ -160,7 +160,11 @@ class OwnRun:
     def _cause(self, number, runs):
         """Return a fault that hit one of these processes while it can have held the row."""
         processes, since = {process for _, process in runs}, self.added[number // PORTION]
-        harms = [one for one in self.harms if one[0] in (None, *processes) and since < one[2] < runs[-1][0] + IDLE + 1]
+        harms = [
+            one
+            for one in self.harms
+            if one[0] in (None, *processes) and since < one[2] < runs[-1][0] + MIN_IDLE_TIMEOUT + 1
+        ]
         if harms:
             return min(harms, key=lambda one: abs(one[2] - runs[0][0]))[1]
         errors = [(self._directory / f"{process}.err").read_text() for process in processes]

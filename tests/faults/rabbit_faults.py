@@ -193,10 +193,10 @@ class Faults:
         found: list[tuple[str, Channel]] = []
         for pump in pumps_of(self._app):
             source = pump.source
-            if isinstance(source, RabbitSource) and source._held is not None:
-                found.append((source._plan.queue, source._held.channel))
-            elif isinstance(source, StreamSource) and (reader := source._readership.reader) is not None:
-                found.append((source._readership._plan.queue, reader._channel))
+            if isinstance(source, RabbitSource) and source._unsettled is not None:
+                found.append((source._plan.queue, source._unsettled.channel))
+            elif isinstance(source, StreamSource) and (reader := source._membership.reader) is not None:
+                found.append((source._membership._plan.queue, reader._channel))
         return found
 
     async def _kill_another(self, fate: Fate) -> None:

@@ -5,7 +5,7 @@ channels) what a process reads under one hold of the group's offset, ``<process>
 
     C <at> <channel> <queue>                            it begins to consume from the queue
     A <at> <channel> <tag> <1: and all before it>       an acknowledgement has been written to the socket
-    E <at> <channel> <by whom> <code>                   it has ended: `Closed.kind` and `Closed.code`
+    E <at> <channel> <by whom> <code>                   it has ended: `CloseReason.kind` and `CloseReason.code`
     H <began> <ended> <name> <id> <copy> <attempt> <outcome> <channel> <tag>
                                                         a message was handled: ok, retry or dead
 
@@ -31,8 +31,8 @@ from streamfw import Message
 from streamfw_rabbit.amqp.channel_base import BaseChannel
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.consume.source import RabbitSource
-from streamfw_rabbit.errors import Closed
-from streamfw_rabbit.stream.stream import Reading, StreamDelivery
+from streamfw_rabbit.errors import CloseReason
+from streamfw_rabbit.stream.stream import ReadSession, StreamDelivery
 from tests.faults.lines import LineFile, lines_of
 
 __all__ = ["COPY", "Ack", "End", "Log", "Outcome", "RabbitLedger", "ResumePoint", "Watch", "Work", "read", "recording"]
@@ -56,7 +56,7 @@ class RabbitLedger(LineFile):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self._readings: dict[int, Reading] = {}
+        self._readings: dict[int, ReadSession] = {}
         self.ended: Callable[[], None] = lambda: None
 
     def handled(self, began: int, message: Message, outcome: Outcome = "ok") -> None:
@@ -86,8 +86,10 @@ def recording(ledger: RabbitLedger) -> Iterator[None]:
     with (
         mock.patch.object(BaseChannel, "consume", _consuming(ledger, BaseChannel.consume)),
         mock.patch.object(BaseChannel, "ack", _acknowledging(ledger, BaseChannel.ack)),
-        mock.patch.object(BaseChannel, "_ended", _ending(ledger, BaseChannel._ended)),
-        mock.patch.object(RabbitSource, "_cancelled", _cancelling(ledger, RabbitSource._cancelled)),
+        mock.patch.object(BaseChannel, "_mark_closed", _ending(ledger, BaseChannel._mark_closed)),
+        mock.patch.object(
+            RabbitSource, "_on_consumer_cancelled", _cancelling(ledger, RabbitSource._on_consumer_cancelled)
+        ),
     ):
         yield
 
@@ -119,7 +121,7 @@ def _later(turns: int, call: Callable[[], None]) -> None:
 
 def _ending(ledger: RabbitLedger, ended: Callable[..., None]) -> Callable[..., None]:
     @wraps(ended)
-    def recorded(self: BaseChannel, closed: Closed) -> None:
+    def recorded(self: BaseChannel, closed: CloseReason) -> None:
         first = self.closed is None
         ended(self, closed)
         if first:

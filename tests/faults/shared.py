@@ -15,7 +15,7 @@ from dataclasses import asdict
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError
 from streamfw.features.shared import snapshots
-from streamfw.features.shared.inspection import inspecting
+from streamfw.features.shared.inspection import inspect_group
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually, worked_off
@@ -139,7 +139,7 @@ class Run:
         for name in self.members.names:
             self.members.send(name, signal.SIGUSR1)
         await asyncio.sleep(0.3)
-        async with inspecting(await self.connection.open_log(LOG), self.connection, "default") as fresh:
+        async with inspect_group(await self.connection.open_log(LOG), self.connection, "default") as fresh:
             paths = [self.directory / f"{name}.state" for name in self.members.names]
             return all(path.exists() and path.read_bytes() == snapshots.dump(fresh.machine) for path in paths)
 

@@ -20,7 +20,7 @@ LOG = Log("jobs", partitions=2)
 
 
 def main(dsn, ledger, lease):
-    replica.SNAPSHOT_AFTER = 100_000  # so that suspended members fall behind the journal
+    replica.SNAPSHOT_AFTER_BYTES = 100_000  # so that suspended members fall behind the journal
     file = os.open(ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     @subscriber(Shared(LOG, lease=float(lease)), ordered_by="key", workers=16)

@@ -204,7 +204,7 @@ class KafkaOperator(Operator):
         await super().forget(admin)
 
     async def empty(self, admin):
-        await admin.cluster.delete_records(await admin.cluster.ends(self.name))
+        await admin.cluster.delete_records(await admin.cluster.topic_ends(self.name))
 
     async def recreate(self, admin):
         await self.stop(self.other)
@@ -216,11 +216,11 @@ class KafkaOperator(Operator):
         await client.close()
 
         async def deleted():
-            positions = [await admin.cluster.committed(group) for group in self.accounts]
+            positions = [await admin.cluster.committed_offsets(group) for group in self.accounts]
             return not any(positions) and not await admin.cluster.partitions(self.name, fresh=True)
 
         await eventually(deleted)
-        await admin.cluster.create(self.name)
+        await admin.cluster.create_topic(self.name)
         for account in self.accounts.values():
             account.discard(surely=False)
         self.stored = []

@@ -94,11 +94,11 @@ async def test_a_compacted_topic_with_gaps_is_read_to_its_end(kafka: Kafka) -> N
     async with reading(kafka, topic, group) as reader:
         await reader.has_seen(b"59")
         await eventually(lambda: lag(kafka, topic, group))
-        await eventually(lambda: reader.group.parts[TopicPartition(topic, 0)].committed == 60)
+        await eventually(lambda: reader.group.partitions[TopicPartition(topic, 0)].committed == 60)
         # It may have gone on compacting meanwhile: what is handled is among what was left, without repeats.
         assert set(reader.places) <= set(left)
         assert len(set(reader.places)) == len(reader.places)
-        assert reader.group.parts[TopicPartition(topic, 0)].gaps == 60 - len(reader.places) > 0
+        assert reader.group.partitions[TopicPartition(topic, 0)].gaps == 60 - len(reader.places) > 0
 
 
 async def compacted(kafka: Kafka, topic: str, end: int) -> list[tuple[int, int]]:
@@ -127,8 +127,8 @@ async def test_markers_of_transactions_and_what_was_aborted_leave_no_lag(kafka: 
         await eventually(lambda: no_lag(kafka, topic, group), message="the lag is 0")
         # The last transaction was aborted: nothing follows its marker, and its end is committed all the same.
         assert sorted(reader.bodies) == sorted(wanted)
-        assert reader.group.parts[TopicPartition(topic, 0)].committed == 36
-        assert reader.group.parts[TopicPartition(topic, 0)].gaps == 36 - 15
+        assert reader.group.partitions[TopicPartition(topic, 0)].committed == 36
+        assert reader.group.partitions[TopicPartition(topic, 0)].gaps == 36 - 15
         await an_open_transaction_is_waited_for(kafka, topic, producer, reader)
 
 
@@ -136,13 +136,13 @@ async def an_open_transaction_is_waited_for(kafka: Kafka, topic: str, producer: 
     await producer.begin_transaction()
     await producer.send_and_wait(topic, b"open", partition=0)
     await publish(kafka, topic, [b"behind"])  # not in a transaction, but not before its end either
-    before = reader.group.committer.commits
-    committed = reader.group.parts[TopicPartition(topic, 0)].committed
+    before = reader.group.committer.accepted_count
+    committed = reader.group.partitions[TopicPartition(topic, 0)].committed
     assert committed == 36 and b"behind" not in reader.bodies
     await producer.commit_transaction()
     await reader.has_seen(b"open", b"behind")
-    await eventually(lambda: reader.group.parts[TopicPartition(topic, 0)].committed == 39)
-    assert reader.group.committer.commits > before
+    await eventually(lambda: reader.group.partitions[TopicPartition(topic, 0)].committed == 39)
+    assert reader.group.committer.accepted_count > before
 
 
 async def no_lag(kafka: Kafka, topic: str, group: str) -> bool:
@@ -167,7 +167,7 @@ async def test_partitions_that_are_added_are_read_from_their_beginning(kafka: Ka
                     await producer.send_and_wait(topic, b"%d.%d" % (partition, number), partition=partition)
         wanted = {b"%d.%d" % (partition, number) for partition in range(2, 5) for number in range(3)}
         await reader.has_seen(*wanted)
-        assert len(reader.group.parts) == 5
+        assert len(reader.group.partitions) == 5
         await eventually(lambda: no_lag(kafka, topic, group))
         assert sorted(reader.bodies) == sorted(wanted | {b"new"} | ({b"old"} if start == "earliest" else set()))
 
@@ -222,7 +222,7 @@ async def test_what_retention_took_while_we_were_away_is_said_and_passed_over(
         await reader.has_seen(*numbered(30, 50))
         await eventually(lambda: no_lag(kafka, topic, group))
         assert reader.bodies == numbered(30, 50)
-        assert reader.source.jumps == 1
+        assert reader.source.jump_count == 1
         assert reader.app.health().ok
     assert f"offsets 10 to 29 of {topic}-0 are gone" in caplog.text
 
@@ -271,7 +271,8 @@ def noting(call: Callable[..., Any], note: Callable[[], None]) -> Callable[..., 
 async def test_a_commit_that_never_comes_back_does_not_hold_a_rebalance_up(kafka: Kafka) -> None:
     topic, group = await kafka.create_topic(new_name(), 4), new_name("group")
     async with reading(kafka, topic, group, workers=4, commit_timeout=0.3) as reader:
-        await eventually(lambda: reader.group.committer.commits)  # with attempts=, deliveries wait for the first one
+        # With attempts=, deliveries wait for the first one.
+        await eventually(lambda: reader.group.committer.accepted_count)
         coordinator = reader.group.consumer._coordinator
         send, hung, back = coordinator._send_req, [], asyncio.Event()
 
@@ -287,13 +288,13 @@ async def test_a_commit_that_never_comes_back_does_not_hold_a_rebalance_up(kafka
         await eventually(lambda: len(reader.seen) == 100 and hung)
         async with member(kafka, topic, group) as other:
             await eventually(
-                lambda: len(other.assignment()) == len(reader.group.parts) == 2, 10, "both have partitions"
+                lambda: len(other.assignment()) == len(reader.group.partitions) == 2, 10, "both have partitions"
             )
             back.set()
-        await eventually(lambda: len(reader.group.parts) == 4 and reader.group.gate)
+        await eventually(lambda: len(reader.group.partitions) == 4 and reader.group.is_assigned)
         await eventually(lambda: no_lag(kafka, topic, group))
         # Two partitions stayed, with their marks; two left uncommitted, and came back to be handled again.
-        assert reader.group.committer.refused >= 1
+        assert reader.group.committer.refused_count >= 1
         assert max(Counter(reader.places).values()) <= 2
         assert len(set(reader.places)) == 100
         assert len(reader.places) <= 150
@@ -310,18 +311,19 @@ async def test_a_partition_that_comes_back_with_the_commit_of_another_begins_the
 
     async with reading(kafka, topic, group, handle, workers=4) as reader:
         async with member(kafka, topic, group, gives_up=asyncio.Event()) as other:
-            await eventually(lambda: len(reader.group.parts) == 1 and reader.group.gate)
-            (stays,) = reader.group.parts
-            before = reader.group.parts[stays]
+            await eventually(lambda: len(reader.group.partitions) == 1 and reader.group.is_assigned)
+            (stays,) = reader.group.partitions
+            before = reader.group.partitions[stays]
             await publish(kafka, topic, numbered(0, 20), stays.partition)
             await eventually(lambda: before.committed == 5)
             reader.group.consumer._coordinator.request_rejoin()
-            await eventually(lambda: "held=" not in before.told)  # our last commit; the group waits for the other
+            # Our last commit; the group waits for the other.
+            await eventually(lambda: "held=" not in before.committed_text)
             # Nobody but us may say so of our partition; but the server takes it from any member of the group.
             await other._coordinator._do_commit_offsets(None, {stays: OffsetAndMetadata(12, "")})
-        await eventually(lambda: len(reader.group.parts) == 2 and reader.group.gate)
-        after = reader.group.parts[stays]
-        assert after is not before and not before.live
+        await eventually(lambda: len(reader.group.partitions) == 2 and reader.group.is_assigned)
+        after = reader.group.partitions[stays]
+        assert after is not before and not before.is_live
         assert after.start == 12
         go_on.set()
         await eventually(lambda: no_lag(kafka, topic, group))
@@ -337,7 +339,7 @@ async def test_two_subscribers_of_one_process_share_a_group_by_topic(kafka: Kafk
         @subscriber(topic, group=group, workers=2, attempts=1000, dead_letter=None)
         async def note(message: Message) -> None:
             assert isinstance(message, KafkaDelivery)
-            seen[topic].append((message.part.tp.topic, bytes(message.body)))
+            seen[topic].append((message.owned_partition.tp.topic, bytes(message.body)))
 
         return note
 
@@ -345,7 +347,7 @@ async def test_two_subscribers_of_one_process_share_a_group_by_topic(kafka: Kafk
 
     def parts(number: int) -> int:
         source: Any = pumps_of(app)[number].source
-        return len(source.group.parts)
+        return len(source.group.partitions)
 
     async with app.running():
         await eventually(lambda: parts(0) == parts(1) == 3)
@@ -394,16 +396,16 @@ async def test_a_message_that_never_finishes_does_not_stop_its_partition_until_t
     limits = {"open_limit": 100, "window_limit": 400}
     async with reading(kafka, topic, group, handle, workers=4, **limits) as reader:
         await publish(kafka, topic, numbered(0, 2000))
-        part = reader.group.parts[partition]
-        await eventually(lambda: part.mark.open == 1 and part.full(**limits), message="it is not read further")
-        assert part.mark.position == 10
+        part = reader.group.partitions[partition]
+        await eventually(lambda: part.watermark.open == 1 and part.is_full(**limits), message="it is not read further")
+        assert part.watermark.position == 10
         # The window is looked at before a fetch, so it overshoots by at most one.
-        assert 400 <= part.mark.window <= 400 + 500
-        assert len(reader.seen) == part.mark.end - 1
+        assert 400 <= part.watermark.window <= 400 + 500
+        assert len(reader.seen) == part.watermark.end - 1
         await eventually(lambda: part.committed == 10)
         handled = len(reader.seen)
-        beats = reader.group.consumer.heartbeats
-        await eventually(lambda: reader.group.consumer.heartbeats > beats + 3)
+        beats = reader.group.consumer.heartbeat_count
+        await eventually(lambda: reader.group.consumer.heartbeat_count > beats + 3)
         assert len(reader.seen) == handled, "it is left alone, and we stay in the group"
         finishes.set()
         await reader.has_seen(*numbered(0, 2000))

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from streamfw_postgres.wal.shards import _SPACE, Share
+from streamfw_postgres.wal.shards import _LOCK_CLASS, ShardShare
 from tests.faults.wal_pair import History, Operator, hurried, pair_run
 from tests.services.postgres import NEWEST
 from tests.services.postgres_pair import pair
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("faults")]
 
-SHARDS_PER_PROCESS = f"select count(*) from pg_locks where classid = {_SPACE + 1} group by pid order by 1"
+SHARDS_PER_PROCESS = f"select count(*) from pg_locks where classid = {_LOCK_CLASS + 1} group by pid order by 1"
 ACCEPT = ("accept", "", "running")
 HISTORIES = {
     "a failover loses delivered rows": History(
@@ -68,13 +68,13 @@ async def test_each_change_arrives_or_a_gap_is_reported(name):
 @pytest.mark.timeout(300)
 async def test_a_crash_of_the_standby_before_shards_are_handed_over_is_no_gap(monkeypatch):
     """Only the last reader of a slot knows that nothing is missed, and that reader has more than its share."""
-    may_hand_over, exceeded = asyncio.Event(), Share.exceeded
+    may_hand_over, exceeded = asyncio.Event(), ShardShare.wait_until_exceeded
 
     async def exceeded_later(share, shard):
         await may_hand_over.wait()
         await exceeded(share, shard)
 
-    monkeypatch.setattr(Share, "exceeded", exceeded_later)
+    monkeypatch.setattr(ShardShare, "wait_until_exceeded", exceeded_later)
     with hurried():
         async with pair(NEWEST) as servers:
             operator = Operator(servers, History("shards", "log_host", [], snapshot=True))

@@ -23,7 +23,7 @@ from streamfw.memory import MemoryBroker
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.capture import capture
 from streamfw_postgres.wal.reader import LogReader
-from streamfw_postgres.wal.routes import Routes
+from streamfw_postgres.wal.routes import TableRoutes
 from tests.faults.wal import Admin
 from tests.faults.wal_shapes import LARGE
 from tests.helpers import eventually
@@ -271,7 +271,7 @@ async def operators_run(server, cases):
         await server.facts.administer(f"create database operators_{seed}")
         case, logger = Case(server, server.facts.named(f"operators_{seed}"), seed), logging.getLogger("streamfw")
         with ExitStack() as stack:
-            for owner, name in ((Routes, "prepare"), (LogReader, "_is_free")):
+            for owner, name in ((TableRoutes, "prepare"), (LogReader, "_is_free")):
                 stack.enter_context(mock.patch.object(owner, name, _held_back(getattr(owner, name))))
             logger.addHandler(case.subject)
             stack.callback(logger.removeHandler, case.subject)

@@ -313,7 +313,7 @@ class Operator:
 def hurried():
     """Let the readers notice in a second what they usually notice in minutes."""
     with (
-        mock.patch("streamfw_postgres.wal.reader._STATUS", LOOK),
+        mock.patch("streamfw_postgres.wal.reader._STATUS_INTERVAL", LOOK),
         mock.patch("streamfw_postgres.capture.Wal", partial(Wal, max_stall=MAX_STALL)),
     ):
         yield

@@ -20,7 +20,7 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres import Change, Wal
 from streamfw_postgres.wal import copying
 from streamfw_postgres.wal.pgoutput import UNCHANGED
-from streamfw_postgres.wal.values import SESSION
+from streamfw_postgres.wal.values import VALUE_FORMATS
 from tests.faults.wal_shapes import PRELUDE, ROWS, Shape
 from tests.helpers import eventually
 from tests.postgres.wal.mirrors import advised, app_of, caught_up, drop_slots, made
@@ -140,13 +140,13 @@ async def _try_table(server, sql, shape, counts):
 async def tables_run(server, seeds):
     """Try one table per seed in an empty database. Return counts, or raise for the first one that goes wrong."""
     counts = Counter(tables=len(seeds))
-    sql = await server.connect(server_settings=dict(SESSION))
+    sql = await server.connect(server_settings=dict(VALUE_FORMATS))
     try:
         await sql.execute(PRELUDE)
         for seed in seeds:
             shape = Shape(seed, sql.get_server_version().major)
             try:
-                with mock.patch.object(copying, "_CHUNK", 9):
+                with mock.patch.object(copying, "_MAX_CHUNK_ROWS", 9):
                     await _try_table(server, sql, shape, counts)
             except BaseException as error:
                 error.add_note(f"seed {seed}, {shape}")

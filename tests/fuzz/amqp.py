@@ -34,7 +34,7 @@ def seeds():
 def parse(data):
     kind, data = data[0] if data else 0, data[1:]
     if kind % 4 == 0:
-        field_tables.sequence(data)
+        field_tables.read_sequence(data)
         _use(lambda: Properties(raw_headers=data))
     elif kind % 4 == 1:
         _use(lambda: properties.decode(data))
@@ -52,16 +52,16 @@ def _use(decode):
         return
     message_headers.visible_headers(found)
     with suppress(ValueError):
-        message_headers.key_of(found.headers), message_headers.told_by_server(found.headers)
+        message_headers.key_of(found.headers), message_headers.server_dead_letter_headers(found.headers)
         message_headers.times_returned(found)
-    properties.encode(message_headers.copied(found, {}), 1)
+    properties.encode(message_headers.properties_for_copy(found, {}), 1)
 
 
 def _own_frames(data, step):
-    frame_parser.connection_close(data)
-    parser = frame_parser.Parser(lambda _: None)
+    frame_parser.parse_connection_close(data)
+    parser = frame_parser.FrameParser(lambda _: None)
     parser.frame_max = 4096
-    parser.sinks = {number: frame_parser.Sink(number, lambda *_: None, lambda *_: None) for number in (1, 2, 7)}
+    parser.sinks = {number: frame_parser.ChannelSink(number, lambda *_: None, lambda *_: None) for number in (1, 2, 7)}
     for at in range(0, len(data), step * step):
         parser.feed(data[at : at + step * step])
     for one in (one for sink in parser.sinks.values() for one in sink.inbox):

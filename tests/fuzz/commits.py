@@ -7,9 +7,9 @@ import re
 import zlib
 from base64 import b64decode, b64encode
 
-from streamfw_kafka.admin.group_status import read_facts
-from streamfw_kafka.protocol.attempts import AttemptNotes, State
-from streamfw_kafka.protocol.finished import MOST, finished_in, finished_word
+from streamfw_kafka.admin.group_status import parse_commit_facts
+from streamfw_kafka.protocol.attempts import AttemptNotes, AttemptState
+from streamfw_kafka.protocol.finished import MAX_MAPPED_OFFSETS, finished_in, finished_word
 
 OFFSET = 5090
 
@@ -19,7 +19,9 @@ def seeds():
     for count in range(12):
         notes = AttemptNotes("", OFFSET, "first")
         for at in range(count):
-            notes.note(OFFSET + at * at, at + 1, State(at % 3), at % 2 * 7.5, "ValueError: é" * (at % 2))
+            notes.record_attempt(
+                OFFSET + at * at, at + 1, AttemptState(at % 3), at % 2 * 7.5, "ValueError: é" * (at % 2)
+            )
         done = finished_word(OFFSET, "1101" * count**3)
         text = f"open=3 read=5100 due=1764500400 since=1764496800 {notes.words(OFFSET)} {done}".encode()
         yield text
@@ -28,11 +30,11 @@ def seeds():
 
 def parse(data):
     text = re.sub(rb"<([^>]*)>", lambda one: b64encode(zlib.compress(one[1])), data).decode(errors="replace")
-    read_facts(text)
-    assert len(finished_in(text, OFFSET)) <= MOST
+    parse_commit_facts(text)
+    assert len(finished_in(text, OFFSET)) <= MAX_MAPPED_OFFSETS
     for holder in "first", "second":
         notes = AttemptNotes(text, OFFSET, holder)
         assert len(notes.by_offset) <= 10_000
         for offset in notes.by_offset:
-            assert 0 <= notes.pause_left(offset) <= 3e12
+            assert 0 <= notes.delay_left(offset) <= 3e12
         assert len(notes.words(OFFSET)) < 4096

@@ -9,7 +9,7 @@ from streamfw.contracts.store.journals import Tail
 from streamfw.errors import BrokerRefused
 from streamfw.features.shared import snapshots
 from streamfw.features.shared.replica import Replica
-from streamfw.features.shared.requests import opened, sealed
+from streamfw.features.shared.requests import seal, unseal
 
 DOCUMENT = msgspec.msgpack
 
@@ -22,8 +22,8 @@ def seeds():
         trial.play(seed)
         first, done = snapshots.dump(trial.machine), len(trial.rows)
         trial.play(8) if seed % 2 else [step() for step in (trial.claim, trial.extend, trial.give_back, trial.finish)]
-        rows = [(at, msgspec.Raw(opened(row))) for at, row in trial.rows[done:]]
-        yield b"\n\n" + DOCUMENT.encode((msgspec.Raw(opened(first)), rows))
+        rows = [(at, msgspec.Raw(unseal(row))) for at, row in trial.rows[done:]]
+        yield b"\n\n" + DOCUMENT.encode((msgspec.Raw(unseal(first)), rows))
 
 
 class Stored:
@@ -42,9 +42,9 @@ class Stored:
 def parse(data):
     try:
         snapshot, rows = DOCUMENT.decode(data[2:], type=tuple[msgspec.Raw, list[tuple[int, msgspec.Raw]]])
-        stored = Stored(sealed(bytes(snapshot)), [(at % 2**52, sealed(bytes(row))) for at, row in rows])
+        stored = Stored(seal(bytes(snapshot)), [(at % 2**52, seal(bytes(row))) for at, row in rows])
     except (ValueError, RecursionError):
-        stored = Stored(data, []) if len(data) % 2 else Stored(b"", [(0, sealed(data))])
+        stored = Stored(data, []) if len(data) % 2 else Stored(b"", [(0, seal(data))])
     asyncio.run(_load(stored))
 
 
@@ -52,5 +52,5 @@ async def _load(stored):
     replica = Replica(stored, "a group")
     with suppress(BrokerRefused):
         await replica.load()
-        replica.machine.next_due(), replica.machine.unfinished()
+        replica.machine.next_expiry(), replica.machine.unfinished_addresses()
         snapshots.dump(replica.machine)

@@ -10,17 +10,17 @@ import msgspec
 
 from streamfw.change import Change
 from streamfw.codec.row_types import RowType
-from streamfw_postgres.wal.pgoutput import ChangedRow, Decoder, Relation
-from streamfw_postgres.wal.rows import RowDecoder, as_json, key_of
+from streamfw_postgres.wal.pgoutput import ChangedRow, PgoutputDecoder, Relation
+from streamfw_postgres.wal.rows import RowDecoder, change_as_json, key_of
 from streamfw_postgres.wal.stream import ReplicationStream
-from streamfw_postgres.wal.values import TEXT, known_types
+from streamfw_postgres.wal.values import TEXT, built_in_types
 
 from .debezium import FIELDS
 from .inputs import recorded
 
-TYPES = known_types()
+TYPES = built_in_types()
 OIDS = list(TYPES)
-WANTED = [RowType(dict[str, field]).wanted("") for field in FIELDS]
+WANTED = [RowType(dict[str, field]).accepted_types("") for field in FIELDS]
 ROWS = Change, msgspec.defstruct("Row", [("id", Any, None), ("n", int | None, None), ("big", str, "")])
 TRANSPORT = SimpleNamespace(**dict.fromkeys(("pause_reading", "resume_reading", "close", "abort"), lambda: None))
 TRANSPORT.set_protocol, TRANSPORT.is_closing = lambda _: None, lambda: True
@@ -31,7 +31,7 @@ def seeds():
     values = {}
     for stream in recorded("pgoutput"):
         yield b"\xff" + stream
-        for row in Decoder().read(stream, 0)[0]:
+        for row in PgoutputDecoder().read(stream, 0)[0]:
             for column, raw in (
                 zip(row.relation.columns, row.images()[1] or (), strict=False) if type(row) is ChangedRow else ()
             ):
@@ -61,6 +61,6 @@ async def _stream(data):
         if isinstance(event, Relation):
             event.types = tuple(TYPES.get(column.type_oid, TEXT) for column in event.columns)
         elif isinstance(event, ChangedRow):
-            for read in key_of, as_json, *map(RowDecoder, ROWS):
+            for read in key_of, change_as_json, *map(RowDecoder, ROWS):
                 with suppress(ValueError, msgspec.DecodeError):
                     read(event)

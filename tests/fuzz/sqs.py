@@ -11,9 +11,9 @@ from streamfw.features.sqs.contracts import Catalog, Definition, StoredQueue
 from streamfw.features.sqs.endpoint import Endpoint
 from streamfw.features.sqs.errors import SqsError
 from streamfw.features.sqs.queues import Options, Queues
-from streamfw.features.sqs.redrive import Movers
+from streamfw.features.sqs.redrive import MoveTaskRunner
 from streamfw_postgres.log.table import Appended
-from streamfw_postgres.publish.encoding import prepared
+from streamfw_postgres.publish.encoding import encode_content
 
 from .inputs import recorded
 
@@ -35,9 +35,9 @@ class AnyQueue(StoredQueue):
 
     async def append(self, messages, tokens=()):
         for message in messages:
-            if error := prepared(message, 1 << 24)[0]:
+            if error := encode_content(message, 1 << 24)[0]:
                 raise error
-            message.headers.raw(contents.EXTRAS), contents.selected(message.headers, {}, ["All"])
+            message.headers.raw(contents.EXTRAS_HEADER), contents.select_attributes(message.headers, {}, ["All"])
         return [Appended(message.message_id, 1) for message in messages]
 
     async def open(self, *_):
@@ -70,10 +70,10 @@ class AnyCatalog(Catalog):
 
 
 class Strict(Endpoint):
-    def _for_client(self, error):
+    def _to_sqs_error(self, error):
         if not isinstance(error, SqsError | BrokerUnavailable):
             raise error
-        return super()._for_client(error)
+        return super()._to_sqs_error(error)
 
 
 def parse(data):
@@ -92,4 +92,4 @@ async def _answer(head, body):
     scope = {"method": "POST", "scheme": "http", "headers": headers, "raw_path": b"/", "query_string": b""}
     for keys in {}, {b"dummy": b"secret"}:
         queues = Queues(AnyCatalog(b"CreateQueue" in head), Options())
-        await Strict(queues, Movers(queues), keys)(scope, receive, send)
+        await Strict(queues, MoveTaskRunner(queues), keys)(scope, receive, send)

@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 
-from streamfw_postgres.wal.values import hstore
+from streamfw_postgres.wal.values import parse_hstore
 
 from .inputs import FINDS, TARGETS, bounded, seeds_of
 
@@ -32,4 +32,4 @@ def test_a_find_gives_a_value_or_one_of_our_errors(find):
 
 def test_escaped_quotes_take_linear_time():
     with bounded():
-        assert hstore(b'"a"=>"b\\\\", "c"=>NULL, "' + b'\\"' * 200_000) == {"a": "b\\", "c": None}
+        assert parse_hstore(b'"a"=>"b\\\\", "c"=>NULL, "' + b'\\"' * 200_000) == {"a": "b\\", "c": None}

@@ -6,9 +6,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 from streamfw import App, DeadLetter, Message, subscriber
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.outcome import ACK
 from streamfw_postgres import Wal
 from tests.helpers import eventually
@@ -46,7 +46,7 @@ async def test_the_refund_waits_for_an_open_transaction_and_leaves_no_mark(kind,
     brokers = {"default": "memory://", "db": site.with_options(**options)}
     async with App(ship, name="shop", brokers=brokers, store="db").running() as app:
         store = app.connection("db")
-        mark = Scope("shop", "default", 600).mark_id("a", Message(name="orders", body=b"1", message_id="a"))
+        mark = MarkScope("shop", "default", 600).mark_id("a", Message(name="orders", body=b"1", message_id="a"))
         async with store.transaction() as unit:
             await store.marks().add("shop/orders", [mark], unit)
             await app.publish("orders", 1, message_id="a", headers={"streamfw-due": "1"})
@@ -65,7 +65,7 @@ async def test_the_refund_waits_for_an_open_transaction_and_leaves_no_mark(kind,
 async def test_the_mark_of_a_letter_in_a_fan_out_is_no_commit(database, migrated, commits, monkeypatch):
     site = Site("postgresql", database)
     site.sql("create publication sales for table sale")
-    transact = InTransaction._transact
+    transact = TransactionLayer._run_in_transaction
     refunds = []
 
     async def lose_the_answer(self, run, given):
@@ -83,7 +83,7 @@ async def test_the_mark_of_a_letter_in_a_fan_out_is_no_commit(database, migrated
         if not commits:
             raise DeadLetter("no such address")
 
-    monkeypatch.setattr(InTransaction, "_transact", lose_the_answer)
+    monkeypatch.setattr(TransactionLayer, "_run_in_transaction", lose_the_answer)
     async with App(ship, name="shop", broker=site.with_options()).running() as app:
         await app.pause(refund)
         await asyncio.to_thread(site.sql, "insert into sale values (1)")

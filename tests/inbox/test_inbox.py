@@ -13,14 +13,14 @@ from streamfw import App, Backoff, Batch, Message, UnitConnection, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.inbox import inbox as inbox_module
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.memory import MemoryBroker
 from streamfw.message.delivery import Delivery
 from streamfw.unit_of_work import after_commit
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.inbox.tables import INBOX, InboxStatements
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.migrations import Part, apply
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.migrations import MigrationSeries, apply
 from streamfw_rabbit import MemoryOffsets, RabbitQueue, Stream
 from tests.helpers import eventually
 from tests.kafka import kafka_apps
@@ -71,7 +71,7 @@ async def feed(app, *numbers, to="orders"):
 
 
 async def earlier(sql, statement, *values):
-    return await sql.fetch(placed(statement, "streamfw"), *values)
+    return await sql.fetch(with_schema(statement, "streamfw"), *values)
 
 
 @pytest.mark.cases("slow", source="db")
@@ -141,7 +141,7 @@ async def test_one_name_on_two_brokers_with_concurrent_copies(store, mode):
 
 @modes
 async def test_marks_of_both_releases_count_for_each_other(database, sql, mode):
-    await apply(sql, "streamfw", Part("inbox", INBOX.migrations[:1]))
+    await apply(sql, "streamfw", MigrationSeries("inbox", INBOX.migrations[:1]))
     await earlier(sql, Earlier.ADD, ["g/orders"], ["1"])
     await apply(sql, "streamfw", INBOX)
     await earlier(sql, Earlier.CLAIM, ["g/orders"] * 2, ["2", "4"], ["dead"] * 2, [0, 0])
@@ -162,7 +162,7 @@ async def test_a_missing_migration_ends_the_start(database):
 
 @pytest.mark.usefixtures("migrated")
 async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
-    monkeypatch.setattr(inbox_module, "_PRUNE", 0.02)
+    monkeypatch.setattr(inbox_module, "_PRUNE_SECONDS", 0.02)
 
     async def left():
         return sorted(row[0] for row in await sql.fetch("select message_id from streamfw.inbox"))
@@ -185,7 +185,7 @@ async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
 @modes
 @pytest.mark.usefixtures("migrated")
 async def test_an_outage_shows_in_health_and_not_all_over_the_log(database, mode, monkeypatch, caplog):
-    monkeypatch.setattr(inbox_module, "_PRUNE", 0.02)
+    monkeypatch.setattr(inbox_module, "_PRUNE_SECONDS", 0.02)
     monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.02)
     server, seen = database.over_tcp(), []
     async with (
@@ -225,7 +225,7 @@ class Positioned(Delivery):
 
 def record(body, timestamp, kind=Positioned):
     message = kind(name="t", body=body, message_id="t-0-0", timestamp=timestamp)
-    return Scope("shop", "default", 60).mark_id("t-0-0", message)
+    return MarkScope("shop", "default", 60).mark_id("t-0-0", message)
 
 
 async def test_records_of_one_position_and_their_copies(store):

@@ -4,7 +4,7 @@ import pytest
 
 from streamfw import App, Backoff, Batch, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.memory.marks import MemoryMarks
 from streamfw.message.delivery import Delivery
 from streamfw.testing import TestApp
@@ -196,7 +196,7 @@ class InLog(Delivery):
 )
 @pytest.mark.parametrize("name", ["orders.paid", "orders.placed"])
 def test_a_position_as_id_covers_only_the_copies_under_its_name(original, name):
-    scope = Scope("shop", "default", 60)
+    scope = MarkScope("shop", "default", 60)
     mark = scope.mark_id(original.message_id, original, original.name)
     copy = Delivery(name=name, body=b"1", message_id=original.message_id, timestamp=2.0)
     assert scope.mark_id(copy.message_id, copy, name).is_covered({mark.tag, mark.content}) == (name == original.name)

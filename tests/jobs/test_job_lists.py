@@ -15,10 +15,10 @@ from streamfw.contracts.store.jobs import Record
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Finished, Jobs, JobStore, Ledger, Progress, ledger
 from streamfw.jobs.listing import STATES, list_jobs
-from streamfw.jobs.lookup import look_up
-from streamfw_mysql.dialect import MySqlDialect, filled
+from streamfw.jobs.lookup import look_up_job
+from streamfw_mysql.dialect import MySqlDialect, fill_placeholders
 from streamfw_postgres.jobs.tables import STATEMENTS
-from streamfw_postgres.sessions.settings import PLANS
+from streamfw_postgres.sessions.settings import PLANNER_SETTINGS
 from streamfw_sqlite.session import SqliteDialect
 from tests.helpers import eventually
 from tests.unit.jobs.kit import STORES, Detailed, for_ever, reaches, store_url
@@ -69,13 +69,13 @@ async def test_the_list_shows_what_get_shows(kind, request, monkeypatch):
             assert await walked(connection, 2, name=name, state=state) == wanted
         assert (await list_jobs(connection)).sets == dict.fromkeys(members, parts)
 
-        monkeypatch.setattr(ledger, "LEASE", -1.0)  # as if the process were killed
+        monkeypatch.setattr(ledger, "REPORT_LEASE", -1.0)  # as if the process were killed
         assert {one.id for one in await walked(connection, 1, state="retrying")} == {ids[1], ids[3]}
         assert await walked(connection, 1, state="running") == []
 
         await app.publish("b", 1, message_id="ключ")
         (listed,) = (await list_jobs(connection, limit=1)).jobs
-        assert (await look_up(connection, listed.id)).job == listed
+        assert (await look_up_job(connection, listed.id)).job == listed
         assert await Ledger.of(connection).cancel(listed.id)
         assert (await jobs.get("ключ")).state == "cancelled"
 
@@ -206,12 +206,12 @@ class MySql:
     def task_costs(self, task, state, before):
         queries = task_query(MySqlDialect(), task, state, before, PAGE), next_task_query(MySqlDialect(), task)
         for one in queries:  # a visit to the row would read the whole input
-            assert "Using index" in self.sql(f"explain format=traditional {filled(*one)}")[0][-1].split("; ")
+            assert "Using index" in self.sql(f"explain format=traditional {fill_placeholders(*one)}")[0][-1].split("; ")
         return [self.rows(one) for one in queries]
 
     def rows(self, query):
         first, second = self.reads(), self.reads()  # the question itself reads rows
-        self.sql(filled(*query))
+        self.sql(fill_placeholders(*query))
         return self.reads() - second - (second - first)
 
 
@@ -221,7 +221,7 @@ class Postgres:
     def __init__(self, request):
         self.db = psycopg.connect(request.getfixturevalue("database").dsn, autocommit=True)
         self.db.execute("alter table streamfw.job set (autovacuum_enabled = off)")
-        for setting, value in PLANS.items():
+        for setting, value in PLANNER_SETTINGS.items():
             self.db.execute(f"set {setting} = {value}")
         for name in (one for one in STATEMENTS if one.startswith("list") or "task" in one):
             self.db.execute(f"prepare {name} as {STATEMENTS[name].replace('{schema}', 'streamfw')}")

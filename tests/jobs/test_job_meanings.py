@@ -20,8 +20,8 @@ LATE = Backoff(first=3600, max=3600)
 
 @pytest.fixture(params=STORES)
 def url(request, monkeypatch):
-    monkeypatch.setattr("streamfw.jobs.keeper.TICK", 0.02)
-    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP", 0.02)
+    monkeypatch.setattr("streamfw.jobs.keeper.TICK_SECONDS", 0.02)
+    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP_INTERVAL", 0.02)
     return store_url(request.param, request)
 
 
@@ -198,8 +198,8 @@ async def test_a_firing_by_hand_is_a_job(url, names):
 
 
 async def test_a_cancelled_handler_has_time_to_clean_up(url, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw.jobs.keeper._AGAIN", 0.0)
-    monkeypatch.setattr("streamfw.jobs.keeper._CLEAN_UP", 3600.0)
+    monkeypatch.setattr("streamfw.jobs.keeper._RECANCEL_INTERVAL", 0.0)
+    monkeypatch.setattr("streamfw.jobs.keeper._CLEANUP_SECONDS", 3600.0)
     keep, clean, steps = timedelta(seconds=0.01), asyncio.Event(), []
 
     @subscriber("q")
@@ -223,7 +223,7 @@ async def test_a_cancelled_handler_has_time_to_clean_up(url, monkeypatch, caplog
         assert (steps, caplog.messages) == (["clean"], [])
 
         clean.clear()
-        monkeypatch.setattr("streamfw.jobs.keeper._CLEAN_UP", 0.0)
+        monkeypatch.setattr("streamfw.jobs.keeper._CLEANUP_SECONDS", 0.0)
         id = await app.publish("q", 2)
         assert await jobs.cancel((await reaches(jobs, id, "running")).id)
         await eventually(lambda: steps == ["clean", "cut"])

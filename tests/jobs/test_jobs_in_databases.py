@@ -108,7 +108,7 @@ async def test_records_commit_with_the_handler(site):
 
 @pytest.mark.parametrize("site", ["mysql", "postgres"], indirect=True)
 async def test_a_cancellation_that_the_handler_has_not_seen_rolls_it_back(site, monkeypatch):
-    monkeypatch.setattr("streamfw.jobs.keeper.TICK", 3600.0)
+    monkeypatch.setattr("streamfw.jobs.keeper.TICK_SECONDS", 3600.0)
     published, go_on = [], asyncio.Event()
 
     @subscriber("q", transactional=True)

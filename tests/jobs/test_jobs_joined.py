@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from streamfw import App, current_transaction, subscriber
-from streamfw.brokerkit.store.callers import value_of
+from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished
 from tests.unit.jobs.kit import SOON, Detailed, reaches, store_url
@@ -71,25 +71,25 @@ async def test_they_join_the_transaction_of_the_caller(kind, request, monkeypatc
     web.build()
     async with AsyncExitStack() as stack:
         for caller in await connections(kind, request):
-            stack.push_async_callback(lambda caller=caller: value_of(caller.close()))
+            stack.push_async_callback(lambda caller=caller: maybe_await(caller.close()))
             using = caller.using if isinstance(caller, OfAsyncpg) else caller
             assert await jobs.get("unknown", using=using) is None
-            await value_of(caller.rollback())
+            await maybe_await(caller.rollback())
             one = await web.publish("pages", "ü", delay=3600, priority=-3, using=using)
             parts = await jobs.publish_all("pages", [1, 2], then="merge", delay=3600, using=using)
             details = await jobs.details(one, using=using)
             assert (details.job.state, details.input, details.history) == ("waiting", '"ü"'.encode(), [])
             assert (await jobs.get(parts, using=using)).members == {"waiting": 2}
-            await value_of(caller.commit())
+            await maybe_await(caller.commit())
             for end, state in ((caller.rollback, "waiting"), (caller.commit, "cancelled")):
                 cancelled = [await jobs.cancel(id, using=using) for id in (one, one, parts, "unknown")]
                 assert cancelled == [True, False, True, False]
                 assert (await jobs.get(one, using=using)).state == "cancelled"
-                await value_of(end())
+                await maybe_await(end())
                 assert [(await jobs.get(id, using=using)).state for id in (one, f"{parts}.1")] == [state] * 2
-            await value_of(caller.rollback())
+            await maybe_await(caller.rollback())
             sets.append(parts)
-    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP", 0.0)
+    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP_INTERVAL", 0.0)
     async with App(page, merge, broker=url, components=[jobs]).running():
         for parts in sets:
             await reaches(jobs, f"{parts}.then", "done")

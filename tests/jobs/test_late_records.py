@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.discarding import discard, purge
 from streamfw.jobs import Jobs
-from streamfw.jobs.sending import Sender
+from streamfw.jobs.sending import JobSender
 from streamfw.memory import MemoryBroker
 from tests.helpers import eventually
 from tests.unique.test_unique_expiry import url  # noqa: F401 - a fixture
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", url="mysql")]
 
 @pytest.fixture(autouse=True)
 def every_record_is_late(monkeypatch):
-    monkeypatch.setattr("streamfw.discarding.records._LATE_PAUSES", (0,))
-    monkeypatch.setattr("streamfw.jobs.sending.PROMPT", -math.inf)
+    monkeypatch.setattr("streamfw.discarding.records._LATE_RECORD_DELAYS", (0,))
+    monkeypatch.setattr("streamfw.jobs.sending.PROMPT_PUBLISH_SECONDS", -math.inf)
 
 
 class Shop:
@@ -108,7 +108,7 @@ async def test_a_removed_message_without_a_record_can_be_published_again(shop, m
     async def no_record(*arguments): ...
 
     with monkeypatch.context() as patch:
-        patch.setattr(Sender, "published", no_record)
+        patch.setattr(JobSender, "add_published", no_record)
         await shop.remove_during(shop.app.publish("q", 1, message_id="id"), purge)
     a_minute_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 60)
     monkeypatch.setattr("streamfw.engine.publishing.path.time", a_minute_later)

@@ -33,7 +33,7 @@ def clock(monkeypatch):
     """The time of day, in a list. It moves only when the test moves it."""
     now = [at("2026-06-01T12:00Z")]
     monkeypatch.setattr(Scheduler, "now", lambda self: now[0])
-    monkeypatch.setattr("streamfw.features.scheduling.scheduler._LOOK", 0.02)
+    monkeypatch.setattr("streamfw.features.scheduling.scheduler._CLOCK_CHECK_SECONDS", 0.02)
     return now
 
 

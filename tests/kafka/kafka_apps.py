@@ -144,15 +144,15 @@ async def committed(kafka: Kafka, name: str, group: str = GROUP) -> dict[int, in
     """What the group has committed of a topic, by partition."""
     async with desk(kafka.url) as asked:
         partitions = [TopicPartition(name, number) for number in await asked.cluster.partitions(name)]
-        return {tp.partition: at for tp, at in (await asked.cluster.committed(group, partitions)).items()}
+        return {tp.partition: at for tp, at in (await asked.cluster.committed_offsets(group, partitions)).items()}
 
 
 async def all_committed(kafka: Kafka, name: str, group: str = GROUP) -> None:
     """Wait until the group's lag is 0 in every partition."""
     async with desk(kafka.url, isolation="read_committed") as asked:
-        ends = await asked.cluster.ends(name)
+        ends = await asked.cluster.topic_ends(name)
 
         async def none_left() -> bool:
-            return await asked.cluster.committed(group, ends) == ends
+            return await asked.cluster.committed_offsets(group, ends) == ends
 
         await eventually(none_left)

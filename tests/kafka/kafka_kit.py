@@ -16,7 +16,7 @@ from streamfw.errors import PublishError
 from streamfw.message import NO_HEADERS, Headers, Outgoing, new_message_id
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.publish.publisher import KafkaPublisher
-from streamfw_kafka.settings import Settings, parsed
+from streamfw_kafka.settings import Settings, parse_settings
 from tests.services.kafka import Kafka, Login
 
 __all__ = ["Desk", "desk", "login_url", "new_name", "outgoing", "read"]
@@ -44,7 +44,7 @@ async def read(kafka: Kafka, topic: str, *, isolation: str = "read_committed") -
     """All records of a topic: partition by partition, each in its order."""
     found: list[ConsumerRecord[Any, Any]] = []
     async with desk(kafka.url, isolation=isolation) as asked:
-        ends = await asked.cluster.ends(topic)
+        ends = await asked.cluster.topic_ends(topic)
     options = {
         "isolation_level": isolation,
         "fetch_max_wait_ms": 10,
@@ -76,7 +76,7 @@ class Desk:
 @asynccontextmanager
 async def desk(url: str, *, close: float = 5.0, **options: Any) -> AsyncIterator[Desk]:
     """A `Desk` on the server of `url`, closed at the end."""
-    opened = Desk(parsed(url, **options))
+    opened = Desk(parse_settings(url, **options))
     try:
         yield opened
     finally:

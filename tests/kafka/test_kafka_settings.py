@@ -19,11 +19,11 @@ from aiokafka import errors as kafka_errors
 from streamfw.config.brokers import make_broker
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, redact
 from streamfw_kafka import KafkaBroker
-from streamfw_kafka.errors import translated
+from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.clients import use_links
-from streamfw_kafka.protocol.link import Connector, Link
+from streamfw_kafka.protocol.link import Link, LinkConnector
 from streamfw_kafka.protocol.nodes import Nodes
-from streamfw_kafka.settings import Settings, client_arguments, parsed
+from streamfw_kafka.settings import Settings, client_arguments, parse_settings
 from tests.kafka.kafka_kit import desk, login_url, new_name
 from tests.services._certificates import make_certificates
 from tests.services._homes import free_port
@@ -47,7 +47,7 @@ def test_the_docstring_names_every_option_and_its_default() -> None:
 
 
 def test_a_url_names_servers_login_and_options() -> None:
-    settings = parsed(
+    settings = parse_settings(
         "kafka://us%40er:p%2Fw%3A@h1:9094,h2,[::1],[fe80::1%25eth0]:9095/?heartbeat=1&create_topics=true&sasl=SCRAM-SHA-256"
     )
     assert settings == Settings(
@@ -61,27 +61,27 @@ def test_a_url_names_servers_login_and_options() -> None:
 
 
 def test_a_url_alone_is_the_defaults() -> None:
-    assert parsed("kafka://localhost") == Settings(bootstrap=("localhost:9092",))
-    assert parsed("kafka+tls://localhost:1") == Settings(bootstrap=("localhost:1",), tls=True)
+    assert parse_settings("kafka://localhost") == Settings(bootstrap=("localhost:9092",))
+    assert parse_settings("kafka+tls://localhost:1") == Settings(bootstrap=("localhost:1",), tls=True)
 
 
 def test_a_user_without_a_mechanism_is_plain() -> None:
-    assert parsed("kafka://u:p@h").sasl == "PLAIN"
-    assert parsed("kafka://h", username="u", password="p").sasl == "PLAIN"
-    assert parsed("kafka://h").sasl is None
+    assert parse_settings("kafka://u:p@h").sasl == "PLAIN"
+    assert parse_settings("kafka://h", username="u", password="p").sasl == "PLAIN"
+    assert parse_settings("kafka://h").sasl is None
 
 
 def test_an_argument_wins_over_the_url_and_none_is_none() -> None:
-    settings = parsed("kafka://u:p@h/?linger=0.5&partitions=3", linger=0.25, password="other", partitions=None)
+    settings = parse_settings("kafka://u:p@h/?linger=0.5&partitions=3", linger=0.25, password="other", partitions=None)
     assert (settings.linger, settings.password, settings.partitions) == (0.25, "other", 3)
 
 
 def test_values_of_the_query_are_percent_decoded_and_a_plus_is_a_plus() -> None:
-    assert parsed("kafka://h/?client_id=a%26b+c").client_id == "a&b+c"
+    assert parse_settings("kafka://h/?client_id=a%26b+c").client_id == "a&b+c"
 
 
 def test_paths_may_be_paths(certificates: Path) -> None:
-    assert parsed("kafka+tls://h", ca=certificates / "ca.crt").ca == str(certificates / "ca.crt")
+    assert parse_settings("kafka+tls://h", ca=certificates / "ca.crt").ca == str(certificates / "ca.crt")
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_paths_may_be_paths(certificates: Path) -> None:
 )
 def test_what_is_wrong_is_named(url: str, said: str) -> None:
     with pytest.raises(ValueError) as caught:
-        parsed(url)
+        parse_settings(url)
     assert said in str(caught.value)
 
 
@@ -144,15 +144,15 @@ def test_what_is_wrong_is_named(url: str, said: str) -> None:
 def test_an_argument_has_its_type(option: dict[str, object]) -> None:
     ((name, value),) = option.items()
     with pytest.raises(ValueError, match=f"{name}={value!r}: Expected"):
-        parsed("kafka://h", **option)
+        parse_settings("kafka://h", **option)
 
 
 def test_a_codec_that_is_not_installed_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec, "cramjam", None)
     for name in ("snappy", "lz4", "zstd"):
         with pytest.raises(ValueError, match=f"compression='{name}': .* pip install cramjam"):
-            parsed("kafka://h", compression=name)
-    assert parsed("kafka://h", compression="gzip").compression == "gzip"
+            parse_settings("kafka://h", compression=name)
+    assert parse_settings("kafka://h", compression="gzip").compression == "gzip"
 
 
 # ---------------------------------------------------------------------- passwords
@@ -175,7 +175,7 @@ URLS = [
 @pytest.mark.parametrize("url", URLS)
 def test_no_error_and_no_description_shows_a_password(url: str) -> None:
     try:
-        shown = repr(parsed(url)) + str(parsed(url))
+        shown = repr(parse_settings(url)) + str(parse_settings(url))
     except ValueError as error:
         shown = str(error)
     assert "s3cr3t" not in shown
@@ -183,7 +183,7 @@ def test_no_error_and_no_description_shows_a_password(url: str) -> None:
 
 
 def test_settings_do_not_show_the_password_to_rich_either() -> None:
-    settings = parsed("kafka://u:s3cr3t@h1,h2")
+    settings = parse_settings("kafka://u:s3cr3t@h1,h2")
     assert "s3cr3t" not in repr(settings)
     assert "password='***'" in repr(settings)
     assert "s3cr3t" not in repr(settings.__rich_repr__())
@@ -223,11 +223,11 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def context_of(settings: Settings) -> ssl.SSLContext:
     """The TLS context of a new link, which does not connect."""
-    return Link(Connector(settings), "127.0.0.1", 1, 1.0, None)._ssl_context
+    return Link(LinkConnector(settings), "127.0.0.1", 1, 1.0, None)._ssl_context
 
 
 async def test_client_arguments_of_each_way_in(certificates: Path) -> None:
-    plain = client_arguments(parsed("kafka://h1,h2:1", client_id="me", request_timeout=2.5, metadata_age=0.5))
+    plain = client_arguments(parse_settings("kafka://h1,h2:1", client_id="me", request_timeout=2.5, metadata_age=0.5))
     assert plain == {
         "bootstrap_servers": ["h1:9092", "h2:1"],
         "client_id": "me",
@@ -235,8 +235,8 @@ async def test_client_arguments_of_each_way_in(certificates: Path) -> None:
         "metadata_max_age_ms": 500,
         "retry_backoff_ms": 100,
     }
-    assert context_of(parsed("kafka://u:p@h/?sasl=SCRAM-SHA-512")) is None
-    settings = parsed("kafka+tls://u:p@h", ca=str(certificates / "ca.crt"))
+    assert context_of(parse_settings("kafka://u:p@h/?sasl=SCRAM-SHA-512")) is None
+    settings = parse_settings("kafka+tls://u:p@h", ca=str(certificates / "ca.crt"))
     context = context_of(settings)
     assert context.verify_mode is ssl.CERT_REQUIRED
     assert context.check_hostname
@@ -246,15 +246,15 @@ async def test_client_arguments_of_each_way_in(certificates: Path) -> None:
 async def test_a_key_with_a_passphrase_is_refused_and_nobody_is_asked(certificates: Path) -> None:
     files = {"cert": str(certificates / "server.crt"), "key": str(certificates / "locked.key")}
     with pytest.raises(ValueError, match="without a passphrase"):
-        parsed("kafka+tls://h", **files)
+        parse_settings("kafka+tls://h", **files)
     files["key"] = str(certificates / "server.key")
-    assert context_of(parsed("kafka+tls://h", **files)) is not None
+    assert context_of(parse_settings("kafka+tls://h", **files)) is not None
 
 
 async def test_a_renewed_certificate_is_read_again(tmp_path: Path, certificates: Path) -> None:
     ca = tmp_path / "ca.crt"
     ca.write_bytes((certificates / "ca.crt").read_bytes())
-    settings = parsed("kafka+tls://h", ca=str(ca))
+    settings = parse_settings("kafka+tls://h", ca=str(ca))
     before = context_of(settings)
     ca.write_bytes(ca.read_bytes() + b"\n")
     assert context_of(settings) is not before
@@ -270,7 +270,7 @@ async def test_every_login_works_with_and_without_tls(kafka: Kafka, mechanism: s
     url = login_url(kafka.sasl_tls if tls else kafka.sasl, kafka.logins[mechanism], tls=tls)
     topic = await kafka.create_topic(new_name())
     async with desk(url, ca=kafka.ca if tls else None) as it:
-        assert topic in await it.cluster.names()
+        assert topic in await it.cluster.topic_names()
         assert await it.publish(topic, b"1") == ()
 
 
@@ -282,10 +282,10 @@ async def test_tls_without_a_login(kafka: Kafka) -> None:
 
 async def refusal(url: str, **options: object) -> BrokerError:
     """What connecting raises, and what it says of a client of aiokafka that could not start."""
-    settings = parsed(url, **options)
+    settings = parse_settings(url, **options)
     nodes = Nodes(settings)
     with pytest.raises(BrokerError) as caught:
-        await nodes.learn()
+        await nodes.discover()
     producer = AIOKafkaProducer(**client_arguments(settings))
     use_links(producer.client, nodes)
     with pytest.raises(BrokerError) as started:
@@ -315,9 +315,9 @@ async def test_a_refusal_counts_more_than_a_server_that_is_away(kafka: Kafka) ->
 
 
 async def test_a_mechanism_that_the_listener_lacks_is_refused(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = Nodes(parsed(f"kafka://{kafka.sasl}", sasl="OAUTHBEARER", password="token"))
+    nodes = Nodes(parse_settings(f"kafka://{kafka.sasl}", sasl="OAUTHBEARER", password="token"))
     with pytest.raises(BrokerRefused, match="set sasl= to a mechanism that the listener has"):
-        await nodes.learn()
+        await nodes.discover()
     await nodes.close()
 
 
@@ -376,9 +376,9 @@ async def test_a_server_that_says_nothing_ends_with_the_time_out() -> None:
     server = await asyncio.start_server(silent, "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
-        nodes = Nodes(parsed(f"kafka://127.0.0.1:{port}", connect_timeout=0.2, request_timeout=5))
+        nodes = Nodes(parse_settings(f"kafka://127.0.0.1:{port}", connect_timeout=0.2, request_timeout=5))
         with pytest.raises(BrokerUnavailable, match="no answer in time"):
-            await nodes.learn()
+            await nodes.discover()
         await nodes.close()
 
 
@@ -408,14 +408,14 @@ async def test_a_server_that_says_nothing_ends_with_the_time_out() -> None:
     ],
 )
 def test_what_does_not_change_by_itself_is_refused_with_what_to_do(error: Exception, hint: str) -> None:
-    found = translated(error, "doing")
+    found = translate_error(error, "doing")
     assert type(found) is BrokerRefused
     assert str(found).startswith("Kafka: doing: ")
     assert hint in str(found)
     # Who waits on a connection hears only that it was closed; the reason is the cause.
     closed = kafka_errors.KafkaConnectionError("Connection at h:1 closed")
     closed.__cause__ = error
-    assert type(translated(closed, "doing")) is BrokerRefused
+    assert type(translate_error(closed, "doing")) is BrokerRefused
 
 
 TRANSIENT: Sequence[Exception] = [
@@ -435,7 +435,7 @@ TRANSIENT: Sequence[Exception] = [
 
 @pytest.mark.parametrize("error", TRANSIENT, ids=lambda error: type(error).__name__)
 def test_everything_else_may_work_later(error: Exception) -> None:
-    found = translated(error, "doing")
+    found = translate_error(error, "doing")
     assert type(found) is BrokerUnavailable
     assert str(found).startswith("Kafka: doing: ")
-    assert translated(found, "doing more") is found
+    assert translate_error(found, "doing more") is found

@@ -188,7 +188,7 @@ async def test_a_pattern_never_reads_its_own_dead_letters(kafka: Kafka) -> None:
         await app.publish(f"{prefix}.orders", 1)
         await all_committed(kafka, f"{prefix}.orders")
         assert len(await read(kafka, f"{prefix}.dead")) == 1
-        assert {tp.topic for tp in source_of(app).group.parts} == {f"{prefix}.orders"}
+        assert {tp.topic for tp in source_of(app).group.partitions} == {f"{prefix}.orders"}
     assert handled == {"all": 1}
     letter = (await read(kafka, f"{prefix}.dead"))[0]
     assert dict(letter.headers)["streamfw-origin"] == f"{prefix}.orders".encode()
@@ -239,7 +239,7 @@ async def test_a_pattern_passes_over_the_failures_of_others(kafka: Kafka, caplog
     async with member(kafka, Topic(prefix, pattern=rf"{prefix}\..+"), new_name("group")) as one:
         deliveries = await one.take(len(wanted))
         assert sorted((d.name, d.offset) for d in deliveries) == sorted(wanted)
-        assert sum(part.mark.open for part in {d.part for d in deliveries}) == len(wanted)
+        assert sum(part.watermark.open for part in {d.part for d in deliveries}) == len(wanted)
     warnings = [record for record in caplog.records if record.levelname == "WARNING" and "passes over" in record.msg]
     assert sorted(record.args[1] for record in warnings) == [f"{prefix}.later", f"{prefix}.paid-failed"]
 
@@ -379,7 +379,7 @@ async def test_a_compacted_topic_has_gaps_and_they_are_nobodys(kafka: Kafka) -> 
         pending = asyncio.create_task(one.poll(30.0))
         await all_committed(kafka, name, group)
         source: Any = one.source
-        assert sum(part.gaps for part in source.group.parts.values()) >= 120 - len(kept)
+        assert sum(part.gaps for part in source.group.partitions.values()) >= 120 - len(kept)
         await fill(kafka, name, [b"end"], key=b"end")
         assert [d.body for d in await pending] == [b"end"]
 
@@ -416,7 +416,7 @@ async def test_what_was_deleted_before_it_was_read_is_told_and_skipped(
         await fill(kafka, name, [bytes(900_000)] * 3, partition=0)  # nor are they read ahead by the client
         await one.acknowledge(taken)
         source: Any = one.source
-        assert source.jumps == 1
+        assert source.jump_count == 1
     assert "offsets 2 to 4 of" in caplog.text and "are gone" in caplog.text
 
 
@@ -458,7 +458,7 @@ async def commit_beyond(kafka: Kafka, name: str, group: str) -> None:
 
 async def delete_before(kafka: Kafka, name: str, offset: int) -> None:
     async with desk(kafka.url) as asked:
-        await asked.cluster.delete_records(dict.fromkeys(await asked.cluster.ends(name), offset))
+        await asked.cluster.delete_records(dict.fromkeys(await asked.cluster.topic_ends(name), offset))
 
 
 # ------------------------------------------------------------------ size

@@ -7,7 +7,7 @@ import pytest
 from streamfw import App, Limit, Message, subscriber
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.limits import NamedLimit
-from streamfw.observe.groups import read_behind_keys
+from streamfw.observe.groups import read_blocked_by_key
 from tests.helpers import eventually, pumps_of
 
 LOCKS = NamedLimit(1, by="key", shared=True, name="locks")
@@ -60,7 +60,7 @@ def pump_of(app, queue):
 
 
 async def status_of(app, queue):
-    await eventually(lambda: not pump_of(app, queue).settler.busy)
+    await eventually(lambda: not pump_of(app, queue).settler.is_busy)
     queues = await Administration.of(app.connection()).queues([pump_of(app, queue).plan.subscription])
     return next(one for one in queues if one.name == queue)
 
@@ -173,7 +173,7 @@ async def test_messages_beyond_a_limit_by_key_count_as_not_started(work):
         await app.publish_many("a", ["hold"] * 7, key_of=lambda _: "k")
         pump = pump_of(app, "a")
         await eventually(lambda: len(work.begun) == 2 and pump.counters.fetched == 7)
-        behind = await read_behind_keys(app.connection(), await status_of(app, "a"), pump.plan.subscription)
+        behind = await read_blocked_by_key(app.connection(), await status_of(app, "a"), pump.plan.subscription)
         work.free.set()
     assert behind.number == 5
     assert behind.due < float("inf")
@@ -211,7 +211,7 @@ async def test_a_queue_whose_worker_was_busy_at_its_turn_gets_the_lock(url, pref
 
 @pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 async def test_no_turn_is_owed_for_a_waiter_that_has_gone(url, monkeypatch):
-    monkeypatch.setattr("streamfw.features.limits.locks._PATIENCE", 6000)
+    monkeypatch.setattr("streamfw.features.limits.locks._TURN_TIMEOUT", 6000)
     begun = []
     ends = asyncio.Queue()
 
@@ -234,7 +234,7 @@ async def test_no_turn_is_owed_for_a_waiter_that_has_gone(url, monkeypatch):
         await eventually(lambda: app.cancel("b", message_id=waiter))
         await begin("b", "plain again")
         ends.put_nowait(None)
-        await eventually(lambda: all(wait.is_offered for wait in limiter._waits.values()))
+        await eventually(lambda: all(wait.was_granted for wait in limiter._waits.values()))
 
         await begin("a", "hold again", key="k")
         await app.publish("b", "waiter", key="k")

@@ -35,8 +35,8 @@ def claims(monkeypatch):
 
 
 async def test_a_message_costs_no_request_while_permits_are_left(url, claims, monkeypatch):
-    monkeypatch.setattr(reservations, "_LOOK", 600.0)
-    monkeypatch.setattr("streamfw.features.limits.gate.SPARES", 600.0)
+    monkeypatch.setattr(reservations, "_MAX_RENEW_INTERVAL", 600.0)
+    monkeypatch.setattr("streamfw.features.limits.gate.SPARE_PERMIT_SECONDS", 600.0)
     handled = []
 
     @subscriber("q", limit=Limit(8))
@@ -47,14 +47,14 @@ async def test_a_message_costs_no_request_while_permits_are_left(url, claims, mo
         for number in range(6):
             await app.publish("q", number)
             await eventually(lambda: number in handled)  # noqa: B023, it is awaited within this round
-            await asyncio.sleep(3 * reservations._TICK)
+            await asyncio.sleep(3 * reservations._TICK_SECONDS)
         assert claims in ([True], [True, True]), "one for each process"
 
 
 @pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("limit", [Limit(1), Limit(2, per=0.1)], ids=["running", "rate"])
 async def test_a_busy_process_lets_a_waiting_one_take_its_turn(url, limit, monkeypatch):
-    monkeypatch.setattr(reservations, "_TURN", 0.2)
+    monkeypatch.setattr(reservations, "_TIME_SLICE_SECONDS", 0.2)
     handled = Counter()
 
     def process(name):
@@ -94,7 +94,7 @@ async def test_permits_are_renewed_while_a_handler_has_locked_the_file(tmp_path,
 async def test_before_the_migration_postgres_warns_and_divides_the_limit(database, caplog):
     migrations._warn_once.cache_clear()
     sql = await database.connect()
-    await migrations.apply(sql, "streamfw", migrations.Part("queues", QUEUES.migrations[:9]))
+    await migrations.apply(sql, "streamfw", migrations.MigrationSeries("queues", QUEUES.migrations[:9]))
     await sql.close()
     handled = []
 

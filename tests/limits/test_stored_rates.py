@@ -135,8 +135,8 @@ async def test_one_key_does_not_take_the_turns_of_others(broker):
 async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
     seen, calls, reserve = [], [], PostgresRates.reserve
     monkeypatch.setattr(PostgresRates, "reserve", lambda *args: calls.append(1) or reserve(*args))
-    monkeypatch.setattr("streamfw.features.limits.reservations._VALID", 60)
-    monkeypatch.setattr("streamfw.features.limits.limiter._SOON", 60)
+    monkeypatch.setattr("streamfw.features.limits.reservations._MIN_VALID_SECONDS", 60)
+    monkeypatch.setattr("streamfw.features.limits.limiter._RESERVE_AHEAD_SECONDS", 60)
     async with App(counting(seen, Limit(10_000, per=60, by=by), prefetch=500), broker=on_postgres).running() as app:
         await asyncio.gather(*(app.publish("q", n, key=str(n)) for n in range(500)))
         await eventually(lambda: len(seen) == 500)

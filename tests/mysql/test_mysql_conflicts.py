@@ -12,7 +12,7 @@ from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_mysql import callers
-from streamfw_mysql.session import checks_snapshots
+from streamfw_mysql.session import has_snapshot_isolation
 from tests.helpers import eventually
 from tests.services import mysql as servers
 from tests.transactions.sites import KINDS, Site
@@ -33,7 +33,7 @@ def mysql(mysql, request, services_directory):
 
 def engine_with_switch(mysql, value):
     arguments = {}
-    if checks_snapshots(mysql.sql("select version()")[0][0]):
+    if has_snapshot_isolation(mysql.sql("select version()")[0][0]):
         arguments["init_command"] = f"set innodb_snapshot_isolation = {value}"
     return create_engine(mysql.url.replace("mysql:", "mysql+pymysql:"), connect_args=arguments)
 
@@ -66,7 +66,7 @@ async def test_a_request_with_an_old_snapshot_keeps_its_writes_and_its_switch(my
                 await eventually(lambda: mysql.sql("select count(*) from streamfw_message") == [(2,)])
     engine.dispose()
     assert mysql.sql("select * from sale") == [(1,)]
-    assert [value for _, value in after] == [own] * checks_snapshots(mysql.sql("select version()")[0][0])
+    assert [value for _, value in after] == [own] * has_snapshot_isolation(mysql.sql("select version()")[0][0])
 
 
 async def test_the_engine_of_a_handler_keeps_its_switch(mysql, url):
@@ -82,18 +82,18 @@ async def test_the_engine_of_a_handler_keeps_its_switch(mysql, url):
         await app.publish("a", 2)
         await eventually(lambda: len(seen) == 2)
     engine.dispose()
-    assert seen == [["OFF"] * checks_snapshots(mysql.sql("select version()")[0][0])] * 2
+    assert seen == [["OFF"] * has_snapshot_isolation(mysql.sql("select version()")[0][0])] * 2
 
 
 async def test_a_mariadb_without_the_switch_is_asked_for_it_once(mysql, url, monkeypatch):
-    monkeypatch.setattr(callers, "_SWITCHES", "@@no_such_variable, 0")
-    monkeypatch.setattr(callers, "checks_snapshots", lambda version: False)
-    monkeypatch.setattr(callers, "_without_switch", set())
+    monkeypatch.setattr(callers, "_SNAPSHOT_SETTINGS", "@@no_such_variable, 0")
+    monkeypatch.setattr(callers, "has_snapshot_isolation", lambda version: False)
+    monkeypatch.setattr(callers, "_without_snapshot_setting", set())
     async with App(broker=url).running() as app:
         with closing(mysql.connect()) as connection:
             connection.begin()
             await app.publish("a", 1, using=connection)
-            monkeypatch.setattr(callers, "_SWITCHES", "no SQL at all (")
+            monkeypatch.setattr(callers, "_SNAPSHOT_SETTINGS", "no SQL at all (")
             await app.publish("a", 2, using=connection)
             connection.commit()
     assert mysql.sql("select count(*) from streamfw_message") == [(2,)]
@@ -142,13 +142,13 @@ def test_conflicts_are_known_by_number(module, arguments, errno, wanted):
 
 def test_the_releases_with_the_switch():
     versions = {"10.6.17": False, "10.6.18": True, "10.9.9": False, "10.11.8": True, "11.3.2": False, "11.8.2": True}
-    assert {one: checks_snapshots(f"{one}-MariaDB-log") for one in versions} == versions
-    assert not checks_snapshots("26.7.0")
+    assert {one: has_snapshot_isolation(f"{one}-MariaDB-log") for one in versions} == versions
+    assert not has_snapshot_isolation("26.7.0")
 
 
 async def test_a_late_renewal_during_a_claim_keeps_the_order_of_its_key(mysql, url, monkeypatch):
     """The claim finds the key free. Then another process renews the first row's lease, which had expired."""
-    seen, looks, held_keys = [], [], SqlRows._held_keys
+    seen, looks, held_keys = [], [], SqlRows._busy_keys
     lease_of_the_first = "update streamfw_message set token = 7, leased_until = {} where message_id = '1'"
 
     async def renewed_afterwards(*arguments):
@@ -168,7 +168,7 @@ async def test_a_late_renewal_during_a_claim_keeps_the_order_of_its_key(mysql, u
         for number in (1, 2):
             await web.publish("a", number, key="key", message_id=str(number))
     mysql.sql(lease_of_the_first.format(1))
-    monkeypatch.setattr(SqlRows, "_held_keys", renewed_afterwards)
+    monkeypatch.setattr(SqlRows, "_busy_keys", renewed_afterwards)
     async with App(handle, broker=url).running():
         await eventually(lambda: len(looks) > 2)
         mysql.sql(lease_of_the_first.format(1))

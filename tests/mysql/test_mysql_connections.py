@@ -14,7 +14,7 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable, TooLarge, Unavaila
 from streamfw.message import Outgoing
 from streamfw_mysql import MySqlBroker, Queue, QueueTable, migrate
 from streamfw_mysql.login import Login
-from streamfw_mysql.settings import parsed
+from streamfw_mysql.settings import parse_settings
 from tests.helpers import eventually
 from tests.services import mysql as servers
 from tests.services.proxy import Proxy
@@ -30,14 +30,14 @@ def test_spellings_of_one_database(scheme):
 
 
 def test_a_unix_socket_needs_no_host():
-    settings = parsed("mysql+pymysql://u:secret@/shop?unix_socket=/cloudsql/a:b:c")
+    settings = parse_settings("mysql+pymysql://u:secret@/shop?unix_socket=/cloudsql/a:b:c")
     assert (settings.unix_socket, settings.database, settings.tls) == ("/cloudsql/a:b:c", "shop", "disabled")
 
 
 def test_modes_of_tls():
     modes = {"": "preferred", "ssl-mode=REQUIRED": "required", "ssl=true": "verify_identity", "ssl=0": "disabled"}
-    assert {query: parsed(f"{NOWHERE}?{query}").tls for query in modes} == modes
-    assert not parsed("mysql://root@127.0.0.1:1/shop").secret
+    assert {query: parse_settings(f"{NOWHERE}?{query}").tls for query in modes} == modes
+    assert not parse_settings("mysql://root@127.0.0.1:1/shop").secret
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ async def _refused(connection):
 
 
 async def test_keepalive_reaches_the_socket(url):
-    link = await Login(parsed(url)).connect("autocommit = 1")
+    link = await Login(parse_settings(url)).connect("autocommit = 1")
     own = link.driver._transport.get_extra_info("socket")
     enabled = own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     link.abort()
@@ -133,11 +133,11 @@ async def test_keepalive_reaches_the_socket(url):
 async def test_a_silent_server_ends_a_statement(mysql):
     async with Proxy.to_tcp(mysql.host, mysql.port) as proxy:
         async with MySqlBroker(mysql.at(proxy.host, proxy.port).url, connect_timeout=60).connect() as connection:
-            link = await connection.database.shared.take()
+            link = await connection.database.shared.acquire()
             proxy.black_hole()
             with pytest.raises(BrokerUnavailable, match=r"no answer within 0\.1 s"):
                 await link.run("do 0", timeout=0.1)
-            connection.database.shared.give(link)
+            connection.database.shared.release(link)
             proxy.resume()
             assert (await connection.check()).ok
         proxy.cut()
@@ -155,7 +155,7 @@ async def test_the_server_frees_the_rows_of_a_renewal_whose_connection_has_falle
     async with MySqlBroker(mysql.url, lease=3600, command_timeout=60).connect() as connection:
         database = connection.database
         await database.renew(lambda session: session.rows(lock), None)  # opens a session before the term is known
-        database.serve(10)
+        database.add_lease_term(10)
         renewal = asyncio.create_task(database.renew(lock_and_fall_silent, None))
         await eventually(has_locked.is_set)
         await eventually(lambda: database.write(lambda session: session.rows(lock)))
@@ -236,7 +236,7 @@ def test_verify_ca_accepts_certificates_that_the_strict_checks_of_python_refuse(
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: context)
-    tls = Login(parsed(f"{NOWHERE}?ssl_mode=verify_ca"))._tls()
+    tls = Login(parse_settings(f"{NOWHERE}?ssl_mode=verify_ca"))._tls_context()
     assert tls.verify_mode == ssl.CERT_REQUIRED and not tls.verify_flags & ssl.VERIFY_X509_STRICT
 
 
@@ -268,6 +268,6 @@ async def test_an_unverified_server_does_not_get_the_password(plugin):
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         url = f"mysql://u:secret@127.0.0.1:{server.sockets[0].getsockname()[1]}/shop?ssl_mode=disabled"
         with pytest.raises(BrokerRefused, match=r"2059|2061"):
-            await Login(parsed(url)).connect("")
+            await Login(parse_settings(url)).connect("")
         await ended.wait()
     assert b"secret" not in b"".join(received)

@@ -6,7 +6,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.broker import Subscription
-from streamfw.brokerkit.polls import Polls
+from streamfw.brokerkit.polls import PollInterval
 from streamfw.brokerkit.sql.standard_rows import StandardRows
 from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually
@@ -25,7 +25,7 @@ def url(url):
 def polls(monkeypatch):
     """Counts short and long pauses for the default `poll`. The rule sees no time pass, and the pauses are cut."""
     counts = Counter()
-    found, pause = Polls.found, Polls.pause
+    found, pause = PollInterval.record_hit, PollInterval.next_delay
 
     def note(self, now):
         counts["found"] += 1
@@ -36,8 +36,8 @@ def polls(monkeypatch):
         counts["short" if seconds < 0.07 else "long"] += 1
         return seconds / 5 if seconds < 1 else 600
 
-    monkeypatch.setattr(Polls, "found", note)
-    monkeypatch.setattr(Polls, "pause", counted)
+    monkeypatch.setattr(PollInterval, "record_hit", note)
+    monkeypatch.setattr(PollInterval, "next_delay", counted)
     return counts
 
 
@@ -79,7 +79,7 @@ async def test_a_message_costs_one_claim_unless_others_wait_for_their_time(mysql
 
         monkeypatch.setattr(StandardRows, name, noted)
 
-    monkeypatch.setattr("streamfw.brokerkit.sql.connection.OWN_POLL", 600)  # so the lookout polls
+    monkeypatch.setattr("streamfw.brokerkit.sql.connection.SOURCE_POLL_SECONDS", 600)  # so the lookout polls
     note("claim")
     note("next_due")
     handled = []
@@ -95,7 +95,7 @@ async def test_a_message_costs_one_claim_unless_others_wait_for_their_time(mysql
         if has_delayed:
             await app.publish("jobs", 2, delay=600)
         else:
-            app.connection().lookout.soon()
+            app.connection().lookout.poll_soon()
         await eventually(lambda: handled and ("next_due" in calls or not has_delayed))
     assert calls == (["claim", "claim", "next_due"] if has_delayed else ["claim"])
 
@@ -123,7 +123,7 @@ async def test_a_long_poll_that_finds_a_message_learns_of_delayed_ones(mysql, ur
 
 
 async def test_a_long_poll_is_shortened_too(mysql, url, polls, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.sql.connection.OWN_POLL", 0.25)
+    monkeypatch.setattr("streamfw.brokerkit.sql.connection.SOURCE_POLL_SECONDS", 0.25)
 
     @subscriber("jobs", workers=4)
     async def work(number: int): ...

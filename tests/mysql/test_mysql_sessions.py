@@ -11,9 +11,9 @@ from streamfw import App, Message, subscriber
 from streamfw.errors import Unavailable
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_mysql import MySqlBroker, QueueTable, Transaction, migrate
-from streamfw_mysql.catalog import publishers_layout
+from streamfw_mysql.catalog import read_publisher_layout
 from streamfw_mysql.errors import Lost
-from streamfw_mysql.session import USUAL, MySqlSession
+from streamfw_mysql.session import REQUIRED_VARIABLES, MySqlSession
 from tests.helpers import eventually
 from tests.services import mysql as servers
 
@@ -133,10 +133,10 @@ async def test_errors_of_proxies_and_failovers_pass(mysql, url, caplog):
 
 async def test_after_an_unknown_error_at_the_commit_the_outcome_is_unknown(url):
     async with MySqlBroker(url).connect() as connection:
-        link = await connection.database.shared.take()
+        link = await connection.database.shared.acquire()
         with pytest.raises(Lost, match="1399"):
             await link.send([f"xa start '{id(link)}'", "commit"])
-        assert link.broken
+        assert link.is_broken
 
 
 async def test_no_mode_changes_what_is_read_about_a_table(mysql, url):
@@ -146,10 +146,12 @@ async def test_no_mode_changes_what_is_read_about_a_table(mysql, url):
     settings = ["sql_mode = ''", "sql_quote_show_create = 0", *[f"sql_mode = '{mode}'" for mode in modes]]
     found = []
     async with MySqlBroker(url).connect() as connection:
-        link = await connection.database.shared.take()
+        link = await connection.database.shared.acquire()
         for setting in settings:
-            await link.run(f"set sql_quote_show_create = 1, {setting}; set {USUAL}")
-            layout = await publishers_layout(MySqlSession.on(link), QueueTable("job", id="id"), whole=True)
+            await link.run(f"set sql_quote_show_create = 1, {setting}; set {REQUIRED_VARIABLES}")
+            layout = await read_publisher_layout(
+                MySqlSession.on_link(link), QueueTable("job", id="id"), with_indexes=True
+            )
             found.append((layout.facts, [(one.default, one.extra) for one in layout.columns.values()]))
     assert [name for name, one in found[0][0].columns.items() if one.kind == "json"] == ["doc", 'a "b', "select"]
     assert [setting for setting, one in zip(settings, found, strict=True) if one != found[0]] == []

@@ -13,7 +13,7 @@ from streamfw.app import pausing
 from streamfw.errors import StreamError
 from streamfw.integrations.sync import SyncApp
 from streamfw_mysql import MySqlBroker
-from streamfw_mysql.dialect import literal
+from streamfw_mysql.dialect import sql_literal
 from tests.helpers import eventually
 from tests.unit.kept_broker import runner
 
@@ -31,7 +31,7 @@ def test_migrate_shows_its_plan_and_creates_the_tables_once(mysql, url):
 
 
 async def test_an_app_runs_before_the_migration_and_can_be_paused_after_it(mysql_server, mysql, url, monkeypatch):
-    monkeypatch.setattr(pausing, "EVERY", 0.02)
+    monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
     shipped = []
 
     @subscriber("orders")
@@ -94,4 +94,4 @@ def test_subclasses_of_plain_values_are_written_as_their_values(mysql):
     class Colour(str, enum.Enum):  # noqa: UP042 - its str() is not its value
         RED = "r'ed"
 
-    assert list(mysql.sql(f"select {literal(Size.LARGE)}, {literal(Colour.RED)}")[0]) == [3, "r'ed"]
+    assert list(mysql.sql(f"select {sql_literal(Size.LARGE)}, {sql_literal(Colour.RED)}")[0]) == [3, "r'ed"]

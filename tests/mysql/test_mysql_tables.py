@@ -170,7 +170,7 @@ async def test_a_claim_of_nearly_all_rows_does_not_wait_for_the_others(mysql, ur
 
             async def work(session):
                 claimed = await rows.select(session, 1000, 1000, Claim(1, 0.0), {})
-                return await rows.finish_in(session, claimed)
+                return await rows.acknowledge_in(session, claimed)
 
             assert await app.connection().database.settle(work) == 399
 
@@ -185,7 +185,7 @@ async def test_a_dead_letter_beyond_the_packet_size_holds_up_no_other_row(mysql,
 
     @subscriber(QueueTable("t", id="id", form=form, leased_until="until"))
     async def handle(job: Job):
-        app.connection().standard.dialect._packet = 30_000
+        app.connection().standard.dialect._max_packet = 30_000
         raise DeadLetter("no")
 
     app = App(handle, broker=url, drain_timeout=2)  # the refused row never settles

@@ -93,7 +93,7 @@ async def test_a_server_that_hangs_up_after_the_login_is_not_flooded(own_nats, m
         wire.drop(BrokerUnavailable("it has hung up"))
 
     monkeypatch.setattr(Wire, "connect", connect_and_break)
-    monkeypatch.setattr(client, "_STAGGER", 60)
+    monkeypatch.setattr(client, "_STAGGER_SECONDS", 60)
     await assert_refused(broker_of(own_nats), "it has hung up", BrokerUnavailable)
     assert len(logins) == 1
 
@@ -113,13 +113,13 @@ async def test_a_slow_login_is_awaited_while_another_server_is_down(own_nats, mo
             refusals.append(wire)
             if len(refusals) == 3:
                 often_refused.set()
-                monkeypatch.setattr(client, "_STAGGER", 60)
+                monkeypatch.setattr(client, "_STAGGER_SECONDS", 60)
             raise BrokerUnavailable("it is down")
         await often_refused.wait()
         await connect(wire, **options)
 
     monkeypatch.setattr(Wire, "connect", connect_slowly)
-    monkeypatch.setattr(client, "_STAGGER", 0.01)
+    monkeypatch.setattr(client, "_STAGGER_SECONDS", 0.01)
     await assert_works(broker_of(own_nats.url.replace("@", "@127.0.0.1:1,")))
 
 
@@ -142,7 +142,7 @@ async def test_a_refused_login_is_reported_and_not_repeated_while_another_server
         raise BrokerRefused("it refuses the login") if len(logins) == 2 else BrokerUnavailable("it is down")
 
     monkeypatch.setattr(Wire, "connect", connect)
-    monkeypatch.setattr(client, "_STAGGER", 0.01)
+    monkeypatch.setattr(client, "_STAGGER_SECONDS", 0.01)
     await assert_refused(broker_of("nats://127.0.0.1:1,127.0.0.1:2"), "refuses the login")
     assert len(logins) == 2
 

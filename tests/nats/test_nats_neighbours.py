@@ -141,7 +141,7 @@ async def test_the_receipt_of_a_stream_that_has_just_appeared_is_no_answer(own_n
         return None
 
     async with app_of(own_nats, double).running() as app:
-        monkeypatch.setattr(Topology, "find", find_nothing)
+        monkeypatch.setattr(Topology, "find_stream", find_nothing)
         assert await app.request("price", 2, int, timeout=60) == 4
 
 

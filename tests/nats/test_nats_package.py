@@ -12,8 +12,8 @@ from streamfw import App, Headers, Outgoing, subscriber
 from streamfw.broker import Subscription
 from streamfw.testing import TestApp
 from streamfw_nats import NatsBroker, NatsConsumer
-from streamfw_nats.envelope import opened, sealed
-from streamfw_nats.names import covers, durable_of, name_and_group
+from streamfw_nats.envelope import decode_envelope, encode_headers
+from streamfw_nats.names import covers, durable_name_of, name_and_group
 from tests import public_names
 
 URL = "nats://127.0.0.1:1"
@@ -130,7 +130,7 @@ _WORDS = st.text(alphabet="a._=-F2 ä/*", max_size=6)
 @settings(max_examples=60, deadline=None)
 @given(_WORDS, _WORDS)
 def test_the_name_of_a_consumer_has_no_dots_and_can_be_read_back(name, group):
-    durable = durable_of(name, group)
+    durable = durable_name_of(name, group)
     assert set(durable).isdisjoint(". /*")
     assert name_and_group(durable) == (name, group)
 
@@ -145,13 +145,13 @@ _VALUES = st.none() | st.binary(max_size=4) | st.sampled_from([b" a", b"a\r\n", 
 @given(st.text(min_size=1, max_size=3), st.none() | st.text(max_size=3), st.lists(st.tuples(_NAMES, _VALUES)))
 def test_headers_come_back_as_they_were(message_id, key, pairs):
     headers = Headers.of(tuple(pairs))
-    block = sealed(Outgoing(name="orders", body=b"", message_id=message_id, key=key, headers=headers))
-    assert opened(block) == (message_id, key, headers)
+    block = encode_headers(Outgoing(name="orders", body=b"", message_id=message_id, key=key, headers=headers))
+    assert decode_envelope(block) == (message_id, key, headers)
     assert b"\nNats-" not in block
 
 
 @pytest.mark.parametrize("value", [b"not base64!", b"AAAA", b"kZPPf//////////EAWHA", b""])
 def test_an_imitation_of_the_packed_headers_is_read_without_an_error(value):
-    envelope = opened(b"NATS/1.0\r\nno colon\r\n: x\r\nstreamfw-headers: %b\r\n\xff: 1\r\n\r\n" % value)
+    envelope = decode_envelope(b"NATS/1.0\r\nno colon\r\n: x\r\nstreamfw-headers: %b\r\n\xff: 1\r\n\r\n" % value)
     assert envelope.headers.raw("\udcff") == b"1"
     assert len(envelope.headers.pairs) == 2

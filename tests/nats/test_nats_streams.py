@@ -6,10 +6,10 @@ from streamfw import Headers, Retry, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import Blocked, BrokerRefused, Rejected, Unroutable
 from streamfw.message import ORIGIN_GROUP
-from streamfw_nats.client import Client
-from streamfw_nats.consume.delivery import delivery_of
-from streamfw_nats.consume.members import Members
-from streamfw_nats.group import Group
+from streamfw_nats.client import NatsClient
+from streamfw_nats.consume.delivery import parse_delivery
+from streamfw_nats.consume.members import Membership
+from streamfw_nats.group import ConsumerGroup
 from streamfw_nats.jetstream import JetStream
 from streamfw_nats.topology import Topology
 from tests.helpers import eventually
@@ -51,17 +51,17 @@ async def test_the_consumer_of_one_subject_does_not_count_for_another(own_nats, 
 
 
 async def test_a_publish_is_kept_while_the_first_group_replaces_the_placeholder(own_nats, monkeypatch):
-    consumers = JetStream.consumers
+    consumers = JetStream.consumer_names
 
     async def list_and_subscribe(jetstream, stream):
         found = await consumers(jetstream, stream)
-        monkeypatch.setattr(JetStream, "consumers", consumers)
+        monkeypatch.setattr(JetStream, "consumer_names", consumers)
         async with member_of(broker_of(own_nats)):
             return found
 
     async with broker_of(own_nats).connect() as first, broker_of(own_nats).connect() as second:
         assert await first.publish([outgoing("orders")]) == [None]
-        monkeypatch.setattr(JetStream, "consumers", list_and_subscribe)
+        monkeypatch.setattr(JetStream, "consumer_names", list_and_subscribe)
         assert await second.publish([outgoing("orders")]) == [None]
     await has_counted(own_nats, STREAM, GROUP, 2)
 
@@ -122,7 +122,7 @@ async def test_the_dead_letters_of_two_streams_stay_apart_on_a_server_with_a_coa
     async with broker_of(own_nats).connect() as connection:
         for name in ("orders", "refunds"):
             receipt = f"$JS.ACK.streamfw-{name}.{name}==shop.1.1.1.1000000.0".encode()
-            original = delivery_of(f"streamfw-{name}", name.encode(), receipt, b"x", None)
+            original = parse_delivery(f"streamfw-{name}", name.encode(), receipt, b"x", None)
             letter = outgoing("dead", headers=Headers({ORIGIN_GROUP: "shop"}), stored=True, original=original)
             assert await connection.publish([letter]) == [None]
         assert len(await (await connection.dead_letters("dead")).list()) == 2
@@ -145,10 +145,12 @@ async def test_a_deleted_bucket_is_created_again(own_nats, order):
 
 
 async def test_a_standby_waits_for_the_owner_of_a_deleted_lock(own_nats):
-    jetstream = JetStream(Client(broker_of(own_nats)._settings))
+    jetstream = JetStream(NatsClient(broker_of(own_nats)._settings))
     try:
         await Topology(jetstream).require_bucket()
-        owner, standby = (Members(Group(jetstream, "stream", "durable"), 600, ordered=True) for _ in range(2))
+        owner, standby = (
+            Membership(ConsumerGroup(jetstream, "stream", "durable"), 600, ordered=True) for _ in range(2)
+        )
         assert [await one.take_lock(60) for one in (owner, standby)] == [True, False]
         own_nats.api("STREAM.PURGE.KV_streamfw")
         assert not await standby.take_lock(60)

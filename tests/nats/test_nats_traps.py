@@ -11,7 +11,7 @@ from streamfw.brokerkit import RELEASE
 from streamfw.errors import Blocked, BrokerUnavailable, TooLarge, Unroutable
 from streamfw_nats import NatsConsumer
 from streamfw_nats.consume import pulls, source
-from streamfw_nats.consume.recovery import Recovery
+from streamfw_nats.consume.recovery import GapRecovery
 from streamfw_nats.names import PLACEHOLDER
 from tests.helpers import eventually
 from tests.services.proxy import Proxy
@@ -100,7 +100,7 @@ async def _is_up(member):
 
 
 async def test_a_pull_request_that_dies_in_silence_has_a_deadline(own_nats, monkeypatch):
-    monkeypatch.setattr(pulls, "_LATE", 0.2)
+    monkeypatch.setattr(pulls, "_SILENCE_SECONDS", 0.2)
     existing(own_nats, max_expires=10**8)
     async with member_of(broker_of(own_nats), JOINED) as member:
         await member.source.reopen()  # it has looked at the consumer
@@ -146,8 +146,8 @@ async def test_a_deleted_stream_is_created_again_and_old_receipts_end_nothing(ow
         own_nats.api(f"STREAM.DELETE.{STREAM}")
         await member.send("orders", b"1", b"2")
         with monkeypatch.context() as patch:  # a request to the deleted consumer may get no answer
-            patch.setattr(source, "_LONGEST_PULL", 0.2)
-            patch.setattr(pulls, "_LATE", 0.5)
+            patch.setattr(source, "_MAX_PULL_SECONDS", 0.2)
+            patch.setattr(pulls, "_SILENCE_SECONDS", 0.5)
             new = await member.take(2)
         assert [error.delivery for error in await member.settle([held])] == [held]
         await member.settle(new, RELEASE)
@@ -361,19 +361,19 @@ async def test_a_member_that_closed_during_an_outage_frees_the_lock_after_it(own
 
 
 async def test_a_sweep_takes_no_message_from_a_process_that_joins(own_nats, monkeypatch):
-    sweep, is_due, may_sweep = Recovery._sweep, asyncio.Event(), asyncio.Event()
+    sweep, is_due, may_sweep = GapRecovery._sweep, asyncio.Event(), asyncio.Event()
 
     async def late_sweep(*arguments):
         is_due.set()
         await may_sweep.wait()
         await sweep(*arguments)
 
-    monkeypatch.setattr(Recovery, "_sweep", late_sweep)
+    monkeypatch.setattr(GapRecovery, "_sweep", late_sweep)
     async with member_of(broker_of(own_nats)) as first:
         await first.send("orders", b"old")
         await first.settle(await first.take(1), RELEASE)
         await first.source._puller.finish()
-        recovering = asyncio.create_task(first.source._recovery.run(await first.source._lease.wire()))
+        recovering = asyncio.create_task(first.source._recovery.run(await first.source._lease.checked_wire()))
         await is_due.wait()
         async with member_of(broker_of(own_nats)) as second:
             taking = asyncio.create_task(second.take(1))

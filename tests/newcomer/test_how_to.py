@@ -25,7 +25,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from streamfw import App, subscriber
-from streamfw.app.deadline import GRACE
+from streamfw.app.deadline import CLOSE_GRACE_SECONDS
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
 from tests.helpers import PATIENCE, eventually, eventually_blocking
@@ -286,7 +286,11 @@ def test_the_pod_starts_answers_its_probes_and_drains(database: Postgres) -> Non
     """No cluster runs here. The commands of the manifest do, with the variables that Kubernetes sets."""
     pod = yaml.safe_load(written("operating/running").file("worker.yaml"))["spec"]["template"]["spec"]
     [migrate], [worker], port = pod["initContainers"], pod["containers"], free_port()
-    assert pod["terminationGracePeriodSeconds"] == Settings().drain_timeout + 45 > Settings().drain_timeout + GRACE
+    assert (
+        pod["terminationGracePeriodSeconds"]
+        == Settings().drain_timeout + 45
+        > Settings().drain_timeout + CLOSE_GRACE_SECONDS
+    )
     shutil.copy(ROOT / "examples/deploy/shop.py", HERE)
     environ = {URL: database.dsn, "STREAMFW_UI_SERVICE_HOST": "10.0.0.11", "STREAMFW_UI_PORT": "tcp://10.0.0.11:80"}
     assert migrate["command"][0] == worker["command"][0] == "streamfw"

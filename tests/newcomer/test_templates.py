@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from streamfw.observe.http.server import OneProcess, serving
+from streamfw.observe.http.server import SingleProcess, serving
 from tests.dashboard.kit import TOKEN, visiting
 from tests.helpers import eventually
 
@@ -47,7 +47,7 @@ async def test_tenants_are_added_and_removed_by_other_tasks(kind, request, monke
         await eventually(lambda: printed[2:] == ["acme ships order 1"])
 
         await app.publish(f"{orders}.initech", "no number")
-        with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), TOKEN) as port:
+        with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
             ports = [] if kind == "postgres" else [str(port)]
             async with visiting(apart.app, processes=ports, interval=0.2) as visitor:
                 await visitor.sees("/subscribers", f"{orders}.initech", "0 of 8")

@@ -36,15 +36,15 @@ async def until_it_ends(app):
 
 # How a back end translates a code, an unknown code, and a permanent one.
 CASES = {
-    "kafka": (lambda code: kafka.translated(kafka.response_error(code, "odd"), "it"), 9999, 29),
-    "mysql": (lambda code: mysql.translated(OperationalError(code, "odd"), "it"), 9999, 1146),
+    "kafka": (lambda code: kafka.translate_error(kafka.response_error(code, "odd"), "it"), 9999, 29),
+    "mysql": (lambda code: mysql.translate_error(OperationalError(code, "odd"), "it"), 9999, 1146),
     "postgres": (
-        lambda code: postgres.translated(asyncpg.PostgresError.new({"C": code, "M": "odd"}), "it"),
+        lambda code: postgres.translate_error(asyncpg.PostgresError.new({"C": code, "M": "odd"}), "it"),
         "ZZ999",
         "42601",
     ),
-    "rabbit": (lambda code: rabbit.translated(ConnectionClosed(code, "odd"), "it"), 599, 403),
-    "redis": (lambda code: redis.answered(f"{code} odd", "it"), "TRYAGAIN", "NOPERM"),
+    "rabbit": (lambda code: rabbit.translate_error(ConnectionClosed(code, "odd"), "it"), 599, 403),
+    "redis": (lambda code: redis.translate_error(f"{code} odd", "it"), "TRYAGAIN", "NOPERM"),
     "sqlite": (of_sqlite, 99, sqlite3.SQLITE_CORRUPT),
 }
 
@@ -116,8 +116,8 @@ async def test_an_unknown_error_of_a_real_server_passes(database):
 def test_a_missing_right_on_a_store_is_retried():
     """`Tracked` reports every permanent error of its store as `Rejected`."""
     denied = [
-        postgres.translated(asyncpg.InsufficientPrivilegeError("permission denied"), "tracking"),
-        mysql.translated(OperationalError(1142, "INSERT command denied"), "tracking"),
+        postgres.translate_error(asyncpg.InsufficientPrivilegeError("permission denied"), "tracking"),
+        mysql.translate_error(OperationalError(1142, "INSERT command denied"), "tracking"),
     ]
     for error in denied:
         rejected = Rejected(str(error))

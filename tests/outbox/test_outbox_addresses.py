@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.jobs import Finished, Jobs
-from streamfw.outbox.addresses import Addresses
+from streamfw.outbox.addresses import BrokerAddresses
 from tests.helpers import eventually
 from tests.outbox.test_outbox_refusals import (
     Login,
@@ -101,7 +101,7 @@ async def test_a_server_is_added_for_rows_of_a_release_that_noted_no_address(sql
         return None
 
     with monkeypatch.context() as patch:
-        patch.setattr(Addresses, "note", nothing)
+        patch.setattr(BrokerAddresses, "register", nothing)
         async with sqlite_site.app(Cluster([], "ab"), relay=False).running() as app:
             await remind(app, 1)
     async with sqlite_site.app(Cluster([], "abc")).running() as app:

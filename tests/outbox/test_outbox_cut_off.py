@@ -66,8 +66,8 @@ async def failing(stack, app, cable, fault):
     ("fault", "other_address"), [("refused", False), ("hanging", False), ("refused", True), ("unseen", False)]
 )
 async def test_a_relay_that_is_cut_off_leaves_its_keys_to_another(site, fault, other_address, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(reachability, "PATIENCE", 0.0)
-    monkeypatch.setattr(reachability, "FORGET", 6000.0)
+    monkeypatch.setattr(reachability, "UNHEALTHY_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(reachability, "FORGET_AFTER_SECONDS", 6000.0)
     got, urls = [], ["memory://shared", "memory://other" if other_address else "memory://shared"]
     cables = [Cable(got, url) for url in urls]
     first, second = (site.app(cable, name="shop", aliases=urls) for cable in cables)
@@ -93,7 +93,7 @@ async def test_held_rows_leave_a_relay_that_hangs(sqlite_site):  # noqa: F811
         sent = await publish(app, ["placed"])
         await eventually(lambda: "6 messages wait" in problem(app))
         hanging.fault = "hanging"
-        await eventually(lambda: app.build().components[0]._reach._calls)
+        await eventually(lambda: app.build().components[0]._failover._calls)
         async with sqlite_site.app(other).running():
             await eventually(lambda: len(got) == len(sent) and STANDS_BACK in problem(app))
     assert by_key(got) == by_key(sent)
@@ -101,8 +101,8 @@ async def test_held_rows_leave_a_relay_that_hangs(sqlite_site):  # noqa: F811
 
 @pytest.mark.slow
 async def test_relays_that_are_all_cut_off_keep_their_keys(sqlite_site, monkeypatch, caplog):  # noqa: F811
-    looks, look = [], relay.Reach.look
-    monkeypatch.setattr(relay.Reach, "look", lambda *arguments: looks.append(1) or look(*arguments))
+    looks, look = [], relay.RelayFailover.poll
+    monkeypatch.setattr(relay.RelayFailover, "poll", lambda *arguments: looks.append(1) or look(*arguments))
     cables = [Cable(got := []), Cable(got)]
     apps = [sqlite_site.app(cable) for cable in cables]
     async with AsyncExitStack() as stack:
@@ -136,7 +136,7 @@ async def test_a_relay_that_returns_stays_paused(sqlite_site):  # noqa: F811
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)
 @pytest.mark.parametrize("server", ["redis", "nats", "rabbit"])
 async def test_a_replica_that_is_cut_off_from_a_real_broker(site, server, hangs, request, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(relay, "LOOK_EVERY", 3.0)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 3.0)
     facts, got = request.getfixturevalue(server if server == "rabbit" else f"own_{server}"), set()
 
     @subscriber("orders")

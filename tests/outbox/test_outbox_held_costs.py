@@ -53,9 +53,9 @@ async def test_one_message_probes_a_full_queue(sqlite_site, key_of, relays, dela
 
 async def test_relays_share_the_pause_between_two_probes(sqlite_site, monkeypatch):  # noqa: F811
     """The first relay has a long pause. The second one would try again and again."""
-    monkeypatch.setattr(held, "GRACE", 6000)
-    refusals, refused = [], held.HeldName.refused
-    monkeypatch.setattr(held.HeldName, "refused", lambda *arguments: refusals.append(refused(*arguments)))
+    monkeypatch.setattr(held, "GRACE_SECONDS", 6000)
+    refusals, refused = [], held.HeldNameState.record_refusal
+    monkeypatch.setattr(held.HeldNameState, "record_refusal", lambda *arguments: refusals.append(refused(*arguments)))
     first, second = Login([], placed=full_queue), Login([], placed=full_queue)
     async with sqlite_site.app(first, backoff=Backoff(first=6000, max=6000)).running() as app:
         await app.publish("placed", 0)
@@ -104,8 +104,8 @@ async def test_a_key_that_stays_refused_does_not_keep_the_others_of_its_name(sql
         return [full_queue() if one.key in full else (await accept(self, [one]))[0] for one in messages]
 
     monkeypatch.setattr(LoginConnection, "publish", by_partition)
-    monkeypatch.setattr(held_names, "SEARCH_AFTER", 0.0)
-    monkeypatch.setattr(held_names, "_SEARCH_EVERY", 0.0)
+    monkeypatch.setattr(held_names, "SEARCH_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(held_names, "_MIN_SEARCH_INTERVAL", 0.0)
     async with sqlite_site.app(Login(got := [])).running() as app:
         for number, key in enumerate("wxyzwxyz"):
             await app.publish("placed", number, key=key)

@@ -5,7 +5,7 @@ import pytest
 from streamfw import App, Backoff, Publisher, outside_transaction, subscriber
 from streamfw.contracts.store.relays import KnownRelay
 from streamfw.outbox import Outbox
-from streamfw.outbox.ownership import Origin, owners_of, spelt
+from streamfw.outbox.ownership import Origin, normalize_aliases, owners_of
 from tests.helpers import eventually
 from tests.local_brokers import on_sqlite, waiting
 
@@ -99,7 +99,7 @@ def test_the_aliases_of_the_code_and_of_the_configuration_add_up(monkeypatch):
 
 
 def relay(app, url, *aliases, **options):
-    return KnownRelay(app, *spelt([url]), spelt(aliases), **options)
+    return KnownRelay(app, *normalize_aliases([url]), normalize_aliases(aliases), **options)
 
 
 @pytest.mark.parametrize(
@@ -124,5 +124,5 @@ def relay(app, url, *aliases, **options):
 )
 def test_which_relays_send_the_messages_of_the_app_web(url, has_relay, relays, senders):
     """The rules of docs/databases/outbox.md. The URLs are only compared."""
-    origin = Origin("web", *spelt([url]), relays=has_relay)
+    origin = Origin("web", *normalize_aliases([url]), relays=has_relay)
     assert owners_of(origin, relays) == [relays[index] for index in senders]

@@ -15,11 +15,11 @@ from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.errors import Blocked, BrokerRefused, BrokerUnavailable, Rejected, Unavailable, Unroutable
-from streamfw.errors.publishes import caused, lacks_right
+from streamfw.errors.publishes import lacks_right, with_cause
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.outbox import Outbox, held, leftovers, refusals, relay
-from streamfw.outbox.outbox import name_of
-from streamfw.outbox.sharing import Sharing
+from streamfw.outbox.outbox import destination_of
+from streamfw.outbox.sharing import RowRouter
 from streamfw_kafka import KafkaBroker
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker
@@ -35,9 +35,9 @@ SLOTS = "from pg_replication_slots where database = current_database()"
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(relay, "LOOK_EVERY", 0.1)
-    monkeypatch.setattr(refusals, "PATIENCE", 0.1)
-    monkeypatch.setattr(held, "GRACE", 0.2)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(refusals, "UNHEALTHY_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(held, "GRACE_SECONDS", 0.2)
 
 
 class Site:
@@ -81,7 +81,7 @@ def site(request, migrated):
 def no_right():
     cause = BrokerRefused("no right")
     cause.of_rights = True
-    return caused(Rejected("no right"), cause)
+    return with_cause(Rejected("no right"), cause)
 
 
 def full_queue():
@@ -154,7 +154,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
 @pytest.mark.parametrize("named", [False, True])
 async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
     """Both may publish "log", which must not overtake what only the other relay can send."""
-    monkeypatch.setattr(held, "GRACE", 600)
+    monkeypatch.setattr(held, "GRACE_SECONDS", 600)
     got, sent = [], []
     logins = {"a": Login(got, b=no_right), "b": Login(got, a=no_right)}
     apps = {name: site.app(login, name=name if named else None) for name, login in logins.items()}
@@ -174,9 +174,11 @@ async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, mo
 
 async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_site, monkeypatch):
     """Otherwise many of them keep out the one relay that has the right."""
-    monkeypatch.setattr(held, "GRACE", 600)
-    turns, in_turn = [], held.Held._in_turn
-    monkeypatch.setattr(held.Held, "_in_turn", lambda *arguments: turns.append(1) or in_turn(*arguments))
+    monkeypatch.setattr(held, "GRACE_SECONDS", 600)
+    turns, in_turn = [], held.HeldRowSender._send_during_turn
+    monkeypatch.setattr(
+        held.HeldRowSender, "_send_during_turn", lambda *arguments: turns.append(1) or in_turn(*arguments)
+    )
     async with sqlite_site.app(Login([], b=no_right)).running() as app:
         for count, key in enumerate("wxyz", 1):
             await publish(app, ["b", "log"], [0], key)
@@ -186,15 +188,15 @@ async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_si
 
 async def test_other_names_pass_when_the_grace_ends(sqlite_site, monkeypatch):
     """No retry and no regular look comes in time."""
-    go_through = held.Held._go_through
+    go_through = held.HeldRowSender._scan
 
     async def never_busy(self):
         await go_through(self)
         return False
 
-    monkeypatch.setattr(held.Held, "_go_through", never_busy)
-    monkeypatch.setattr(held, "GRACE", 1.0)
-    monkeypatch.setattr(relay, "LOOK_EVERY", 6000)
+    monkeypatch.setattr(held.HeldRowSender, "_scan", never_busy)
+    monkeypatch.setattr(held, "GRACE_SECONDS", 1.0)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 6000)
     login = Login(got := [], placed=no_right)
     async with sqlite_site.app(login, backoff=Backoff(first=6000, max=6000)).running() as app:
         await publish(app, ["placed", "ship"], [0], "x")
@@ -204,13 +206,13 @@ async def test_other_names_pass_when_the_grace_ends(sqlite_site, monkeypatch):
 @pytest.fixture
 def handed_over(monkeypatch):
     """The rows that relays have moved to held queues."""
-    moved, hand_over = [], Sharing.hand_over
+    moved, hand_over = [], RowRouter.hand_over
 
     async def recording(self, rows):
         await hand_over(self, rows)
         moved.extend(row for row, queue in rows if queue != self.target_queue(queue))
 
-    monkeypatch.setattr(Sharing, "hand_over", recording)
+    monkeypatch.setattr(RowRouter, "hand_over", recording)
     return moved
 
 
@@ -244,7 +246,7 @@ async def test_a_key_regains_its_order_when_another_relay_sends_the_held_rows(sq
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with sqlite_site.app(login).running() as app:
         with monkeypatch.context() as patch:
-            patch.setattr(held.Held, "_in_turn", turn_of_another)
+            patch.setattr(held.HeldRowSender, "_send_during_turn", turn_of_another)
             sent = await publish(app, ["placed"], keys="x")
             await eventually(lambda: app.snapshot().components[0].gauges["held"] == 2)
             login.refuses.clear()
@@ -285,7 +287,7 @@ async def test_held_names_share_a_call_once_each_is_accepted(sqlite_site, loses_
         calls.append(len(rows))
         if loses_right and len(got) == 2:
             login.refuses["placed"] = no_right
-            if "placed" in map(name_of, rows):
+            if "placed" in map(destination_of, rows):
                 return [no_right() for _ in rows]
         return await send(self, rows)
 
@@ -381,7 +383,7 @@ async def test_no_row_is_lost_when_each_step_in_the_store_fails_once(site, monke
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:
         for method in ("look", "sort", "hand_over", "behind_held", "bury"):
-            fail_once(Sharing, method)
+            fail_once(RowRouter, method)
         for method in ("read", "take_turn", "remove_read"):
             fail_once(type(RelayStore.of(app.connection("db")).relays().held()), method)
         for number in range(2):
@@ -395,7 +397,7 @@ async def test_no_row_is_lost_when_each_step_in_the_store_fails_once(site, monke
 
 async def test_rows_are_reported_after_a_move_into_the_store(sqlite_site, monkeypatch):
     """The former deployment still runs when the new one starts."""
-    monkeypatch.setattr(leftovers, "LOOK_EVERY", 0.05)
+    monkeypatch.setattr(leftovers, "POLL_SECONDS", 0.05)
     former = sqlite_site.app(Login([], "memory://old", placed=lambda: Unavailable("away")))
     moved = App(name="shop", broker=sqlite_site.store(), store="default")
     async with AsyncExitStack() as stack:

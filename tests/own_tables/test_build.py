@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, Publisher, QueueTable, SharedCommit, subscriber
-from streamfw.brokerkit.own_tables.placeholders import filled, placeholders
+from streamfw.brokerkit.own_tables.placeholders import fill_placeholders, placeholder_names
 from streamfw.errors import BuildError, Rejected
 
 from .kit import Job, handler_of, jobs
@@ -68,8 +68,8 @@ def test_a_session_of_an_orm_needs_another_form_and_two_groups_cannot_share_a_ta
 
 def test_a_colon_in_a_literal_a_cast_or_a_comment_is_no_value():
     sql = """set a = ':x', "b:y" = :id::text, c = $$:z$$, d = e'\\':w', e = f[1:n], g = :"Job id" /* :v */ -- :u"""
-    assert placeholders(sql) == {"id", "Job id"}
-    assert filled(sql, lambda name: "?") == sql.replace(":id", "?").replace(':"Job id"', "?")
+    assert placeholder_names(sql) == {"id", "Job id"}
+    assert fill_placeholders(sql, lambda name: "?") == sql.replace(":id", "?").replace(':"Job id"', "?")
 
 
 @pytest.mark.parametrize(

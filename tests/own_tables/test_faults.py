@@ -167,7 +167,7 @@ async def test_a_lost_row_is_not_handled_again_while_its_success_is_blocked(db, 
     pumps = []
     async with db.running(handle, lease=1) as app:
         pumps += pumps_of(app)
-        await eventually(lambda: pumps[0].settler.groups)
+        await eventually(lambda: pumps[0].settler.settled_groups)
         if form == "lease":
             await eventually(lambda: db.sql("select 1 from job where locked_until < $now"))
         await db.sql("insert into job (n) values (2)")
@@ -245,20 +245,20 @@ async def test_a_failed_ping_loses_the_rows_of_its_claim(db, form):
     await db.fill(1)
     async with db.opened(jobs(form)) as source:
         (row,) = await fetch(source)
-        source.lock_of(row).locking.ping = AsyncMock(side_effect=BrokerUnavailable("the connection was lost"))
+        source.claim_of(row).transaction.ping = AsyncMock(side_effect=BrokerUnavailable("the connection was lost"))
         assert not await source._table.renew([row])
         assert row.lost
 
 
 @only("rowlock")
 async def test_a_silent_claim_does_not_stop_the_renewal_of_a_leased_row(db, form, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.own_tables.locked.LONGEST_CLAIM", 3600.0)
+    monkeypatch.setattr("streamfw.brokerkit.own_tables.locked.MAX_CLAIM_SECONDS", 3600.0)
     await db.fill(2)
     async with db.opened(jobs(form, leased_until="locked_until")) as source:
         (leased,) = await fetch(source, 1)
         await source.commit_finished()
         (locked,) = await fetch(source, 1)
-        source.lock_of(locked).locking.ping = asyncio.Event().wait
+        source.claim_of(locked).transaction.ping = asyncio.Event().wait
         renewed = await asyncio.wait_for(source._table.renew([leased, locked]), PATIENCE)
         assert set(renewed) == {leased.id, locked.id}
 
@@ -268,7 +268,7 @@ async def test_a_stale_delivery_that_was_blocked_does_not_block_the_next_claim_o
     await db.fill(3)
     async with db.opened(jobs(form)) as source:
         stale = await fetch(source)
-        await source.end_unwritten(source.lock_of(stale[0]))
+        await source.end_without_commit(source.claim_of(stale[0]))
         async with db.transaction(f"select id from job where id = {stale[0].id} for update"):
             assert [type(error) for error in await ack(source, stale[:1])] == [SettleBlocked]
         source.wake()

@@ -296,7 +296,7 @@ async def test_a_key_does_not_wait_for_the_lease_of_a_row_that_a_later_row_has_i
 @without("rowlock")
 @pytest.mark.parametrize("due", ["run_at", None])
 async def test_failing_keys_leave_room_for_others(db, form, due, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.advisory.locks.MOST", 8)
+    monkeypatch.setattr("streamfw_postgres.advisory.locks.MAX_LOCKS", 8)
     await db.fill(120, lambda n: f"bad{n % 30}")
     await db.fill(10, lambda n: f"good{n % 2}")
     begun = []
@@ -353,13 +353,13 @@ async def test_an_inbox_does_not_drop_a_new_row_with_an_old_id(db):
 
 
 async def test_a_due_row_in_work_is_not_looked_for_again_and_again(db, form, monkeypatch):
-    next_due, looks = RowSource._next_due, []
+    next_due, looks = RowSource._seconds_until_due, []
 
     async def noted(source):
         looks.append(await next_due(source))
         return looks[-1]
 
-    monkeypatch.setattr(RowSource, "_next_due", noted)
+    monkeypatch.setattr(RowSource, "_seconds_until_due", noted)
 
     @subscriber(jobs(form), workers=2)
     async def handle(job: Job) -> None:

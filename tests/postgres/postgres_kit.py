@@ -64,7 +64,7 @@ class Kit:
         """A backend tells its numbers when it is idle, at most once a second."""
         await self.connection.publishing.fetch("select pg_stat_force_next_flush()")
         pool = self.connection.sessions
-        for session in [await pool.acquire(60) for _ in list(pool.settings)[:3]]:
+        for session in [await pool.acquire(60) for _ in list(pool.settings_by_session)[:3]]:
             await session.execute("select pg_stat_force_next_flush()")
             pool.release(session)
 
@@ -126,10 +126,10 @@ async def abandon(source: QueueSource) -> None:
     await source._renewer.close()
     if source._shards is not None:
         await source._shards.close()
-    holders = source.held.connections.all if isinstance(source, RowLockSource) else []
-    for role in (source._claims, source._settles, *(holder.role for holder in holders)):
+    holders = source.open_claims.connections.all if isinstance(source, RowLockSource) else []
+    for role in (source._claim_connection, source._settle_connection, *(holder.borrowed for holder in holders)):
         await role.close()
-    source._connection.forget(source)
+    source._connection.forget_source(source)
     source.isolation.close()  # a new process knows nothing of the old one's suspects
     source.pump.solo.quit(source.pump)
     source._closed = True
@@ -145,12 +145,12 @@ class RecordingPump(NoPump):
         self.counted: Counter[str] = Counter()
         self.aside = False
 
-    def stand_aside(self) -> None:
+    def pause_for_solo(self) -> None:
         self.aside = True
 
-    def keep_waiting(self) -> None: ...
+    def freeze_retries(self) -> None: ...
 
-    def come_back(self) -> None:
+    def resume_after_solo(self) -> None:
         self.aside = False
 
     async def commit_finished(self) -> None:

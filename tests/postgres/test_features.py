@@ -8,8 +8,8 @@ import pytest
 
 from streamfw.contracts.administration import Administration
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.connection import _FORWARDED, PostgresConnection
-from streamfw_postgres.forwarding import forwarding
+from streamfw_postgres.connection import _FORWARDED_CONTRACTS, PostgresConnection
+from streamfw_postgres.forwarding import forwards_contracts
 
 
 def parameters(function):
@@ -20,8 +20,8 @@ def test_each_contract_of_a_feature_is_offered_with_its_parameters():
     """The type checkers do not compare these signatures, because the contracts are no bases."""
     broker = PostgresBroker("postgres://127.0.0.1:1/unused")
     connection = broker.new_connection()
-    assert Administration in _FORWARDED
-    for contract in _FORWARDED:
+    assert Administration in _FORWARDED_CONTRACTS
+    for contract in _FORWARDED_CONTRACTS:
         assert broker.offers(contract)
         assert isinstance(connection, contract)
         assert contract.of(connection) is connection  # so the methods of a subclass are called
@@ -32,7 +32,7 @@ def test_each_contract_of_a_feature_is_offered_with_its_parameters():
 
 def test_a_contract_is_not_offered_in_part():
     with pytest.raises(TypeError, match=r"Partial must forward Administration\.peek_delivers"):
-        forwarding([Administration])(type("Partial", (), {}))
+        forwards_contracts([Administration])(type("Partial", (), {}))
 
 
 PLAIN_APP = """

@@ -65,8 +65,8 @@ async def test_an_answer_after_the_deadline_is_counted_and_not_delivered(broker:
             await app.request("slow", Query(1), int, timeout=0.05)
         go.set()
         (inbox,) = reply_inboxes_of(app)
-        await eventually(lambda: inbox.late == 1)
-        assert inbox.waiting == 0
+        await eventually(lambda: inbox.late_replies == 1)
+        assert inbox.pending_count == 0
         assert await app.request("slow", Query(2), int, timeout=PATIENCE) == 1
 
 
@@ -176,7 +176,7 @@ async def test_the_app_ends_while_a_request_waits(broker: Broker) -> None:
     app = App(never, brokers={"default": broker}, drain_timeout=0.1)
     async with app.running():
         asked = asyncio.ensure_future(app.request("never", Query(1), int, timeout=60))
-        await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].waiting)
+        await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].pending_count)
     with pytest.raises(NotRunning, match="the app ended before the reply came"):
         await asked
 

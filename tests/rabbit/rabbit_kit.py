@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Literal, TypeAlias
 
-from streamfw_rabbit.amqp.channel import Answer, Channel, Properties, RawDelivery, Receipts
+from streamfw_rabbit.amqp.channel import Channel, Properties, PublishResult, RawDelivery, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import CloseReason
 from tests.helpers import PATIENCE, eventually
 from tests.services.rabbit import Rabbit
 
@@ -35,13 +35,13 @@ class Rig:
 
     def __init__(self, supervisor: ConnectionSupervisor) -> None:
         self.supervisor = supervisor
-        self.ends: list[Closed] = []
+        self.ends: list[CloseReason] = []
         self.ups: list[ServerConnection] = []
         self.blocks: list[bool] = []
         supervisor.listen(self._changed)
-        supervisor.blocked_changed = lambda blocked, _: self.blocks.append(blocked)
+        supervisor.on_blocked = lambda blocked, _: self.blocks.append(blocked)
 
-    def _changed(self, connection: ServerConnection | None, closed: Closed | None) -> None:
+    def _changed(self, connection: ServerConnection | None, closed: CloseReason | None) -> None:
         if connection is not None:
             self.ups.append(connection)
         elif closed is not None:
@@ -123,7 +123,7 @@ class Tap:
         self.channel = channel
         self.got: list[RawDelivery] = []
         self.cancelled: list[str] = []
-        self.closed: list[Closed] = []
+        self.closed: list[CloseReason] = []
         self.calls = 0
         self._event = asyncio.Event()
         channel.on_delivery = self._delivered
@@ -158,12 +158,12 @@ def send(channel: Channel, key: str, *bodies: bytes, exchange: str = "", **prope
     return receipts
 
 
-async def publish(channel: Channel, key: str, *bodies: bytes, **more: Any) -> Sequence[Answer]:
+async def publish(channel: Channel, key: str, *bodies: bytes, **more: Any) -> Sequence[PublishResult]:
     async with asyncio.timeout(PATIENCE):
         return await send(channel, key, *bodies, **more).wait()
 
 
-async def ended(channel: Channel) -> Closed:
+async def ended(channel: Channel) -> CloseReason:
     """Wait for a channel's end."""
     await eventually(lambda: channel.closed is not None)
     assert channel.closed is not None

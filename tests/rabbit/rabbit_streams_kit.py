@@ -87,7 +87,7 @@ def source_of(member: Member) -> StreamSource:
 
 
 def readership_of(member: Member) -> GroupMembership:
-    return source_of(member)._readership
+    return source_of(member)._membership
 
 
 async def standing_by(member: Member) -> None:

@@ -109,7 +109,7 @@ async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: s
             for task in running:
                 task.cancel()
             await asyncio.wait(running)
-            supervisor = (connection.consuming.connects, connection.publishing.connects)
+            supervisor = (connection.consuming.connection_count, connection.publishing.connection_count)
     assert supervisor == ((2, 2) if role == "connected" else (1, 1))
     twice = {number for number, times in traffic.fresh.items() if times > traffic.tries[number]}
     assert twice == set(), "what comes again was given to somebody before, or published again"

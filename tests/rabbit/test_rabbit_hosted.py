@@ -16,9 +16,9 @@ from streamfw import App, DeadLetter, Retry, subscriber
 from streamfw.contracts.store.offsets import Place
 from streamfw.errors import BrokerRefused, BrokerUnavailable, Rejected
 from streamfw_rabbit import RabbitBroker, RabbitQueue, ServerOffsets
-from streamfw_rabbit.errors import AccessRefused, Closed
+from streamfw_rabbit.errors import AccessRefused, CloseReason
 from streamfw_rabbit.publish import routing
-from streamfw_rabbit.publish.refusals import is_refused
+from streamfw_rabbit.publish.refusals import is_write_refused
 from streamfw_rabbit.topology import keeper
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import connected, member, outgoing, raw, send
@@ -110,7 +110,7 @@ async def test_a_new_password_leaves_connections_open(hosted, transport):
             reads.clear()
             await eventually(lambda: len(reads) >= 6)
         assert (await connection.check()).ok
-        assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
+        assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
 
 
 async def test_a_token_is_renewed_on_the_open_connection(hosted, transport):
@@ -125,7 +125,7 @@ async def test_a_token_is_renewed_on_the_open_connection(hosted, transport):
             return await send(connection, outgoing("orders")) == [None]
 
         await eventually(accepted)
-        assert connection.publishing.connects == 1
+        assert connection.publishing.connection_count == 1
 
 
 @pytest.mark.long
@@ -143,7 +143,7 @@ async def test_short_tokens_are_renewed_in_time_and_an_expired_one_is_outlasted(
             await app.publish("orders", number)
             await asyncio.sleep(1)
         connection = app.connection()
-        assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
+        assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
         stuck.append(token(life=6))
         await asyncio.sleep(8)
         assert await send(connection, outgoing("elsewhere")) not in ([None], [Rejected])
@@ -153,7 +153,7 @@ async def test_short_tokens_are_renewed_in_time_and_an_expired_one_is_outlasted(
             return await send(connection, outgoing("orders", b"14")) == [None]
 
         await eventually(accepted)
-        await eventually(lambda: len(seen) == 15 and app.health().ok and connection.publisher.keeper.held)
+        await eventually(lambda: len(seen) == 15 and app.health().ok and connection.publisher.keep_alive.consumed)
 
 
 async def test_offsets_on_the_server_outlast_a_new_password(hosted):
@@ -187,7 +187,7 @@ async def test_tls_files_are_read_again(hosted, tmp_path):
         ca.write_bytes(hosted.ca.read_bytes())
         await eventually(lambda: connection.locked_out() is None)
         async with member(connection, "orders", dead_letter="orders.dead"):
-            await eventually(lambda: connection.publisher.keeper.held)
+            await eventually(lambda: connection.publisher.keep_alive.consumed)
 
 
 def shop(server, seen, pause):
@@ -210,7 +210,7 @@ def expire(server, seconds):
 @pytest.mark.repetition
 @pytest.mark.parametrize("pause", [8, pytest.param(16, marks=pytest.mark.repetition)])
 async def test_waiting_messages_outlast_a_policy_that_expires_queues(hosted, pause, monkeypatch):
-    monkeypatch.setattr(keeper, "idle_consumers", connects := Mock(wraps=keeper.idle_consumers))
+    monkeypatch.setattr(keeper, "open_idle_consumers", connects := Mock(wraps=keeper.open_idle_consumers))
     expire(hosted, 4)
     seen = []
     app = shop(hosted, seen, pause)
@@ -231,11 +231,11 @@ async def test_waiting_messages_outlast_a_policy_that_expires_queues(hosted, pau
 async def test_queues_of_an_earlier_process_are_kept_through_faults(hosted, caplog):
     async with connected(hosted, keep_queues=False) as earlier, member(earlier, "orders", dead_letter="orders.dead"):
         assert await send(earlier, outgoing("orders", delay=1024 + 512 + 2)) == [None]
-        assert not earlier.publisher.keeper.held
+        assert not earlier.publisher.keep_alive.consumed
     queues = {"orders.dead", "orders.delay.1024000", "orders.delay.512000", "orders.delay.2000"}
     app = shop(hosted, [], 1)
     async with app.running():
-        held = app.connection().publisher.keeper.held
+        held = app.connection().publisher.keep_alive.consumed
         await eventually(lambda: held == queues)
         async with raw(hosted) as other:
             await other.left("orders.delay.1024000", 1)
@@ -271,7 +271,7 @@ async def test_without_declarations_read_and_write_are_enough(hosted, transport,
         assert answers == [None, None, Rejected, Rejected]
         async with member(connection, "orders") as taker:
             assert [one.body for one in await taker.take(1)] == [b"x"]
-        assert connection.publishing.connects == 1
+        assert connection.publishing.connection_count == 1
 
 
 @pytest.mark.parametrize("declare", ["declare", "off"])
@@ -287,8 +287,8 @@ async def test_a_refused_write_is_rejected(hosted, transport, declare):
 
 
 def test_a_refusal_is_only_for_its_exchange_and_key():
-    closed = Closed("channel", 403, "ACCESS_REFUSED - access to topic 'a' in exchange 'e' in vhost '/' refused")
-    assert [is_refused(closed, *way) for way in (("e", "a"), ("e", "b"), ("", "a"))] == [True, False, False]
+    closed = CloseReason("channel", 403, "ACCESS_REFUSED - access to topic 'a' in exchange 'e' in vhost '/' refused")
+    assert [is_write_refused(closed, *way) for way in (("e", "a"), ("e", "b"), ("", "a"))] == [True, False, False]
 
 
 async def test_only_the_version_of_rabbitmq_can_be_too_old(hosted):
@@ -298,7 +298,7 @@ async def test_only_the_version_of_rabbitmq_can_be_too_old(hosted):
         async with connected(hosted) as connection, member(connection, "orders", dead_letter="orders.dead") as taker:
             assert await send(connection, outgoing("orders")) == [None]
             await taker.take(1)
-            assert not connection.publisher.keeper.held
+            assert not connection.publisher.keep_alive.consumed
         hosted.evaluate(told.format("RabbitMQ"))
         with pytest.raises(BrokerRefused, match=r"the server is 2\.9\.0"):
             async with connected(hosted):

@@ -13,7 +13,7 @@ from streamfw.cli.publish import publish
 from streamfw.jobs import Jobs
 from streamfw.message import ERROR
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitBroker, RabbitQueue, RoutingKey, Stream
-from streamfw_rabbit.amqp.message_headers import KEY
+from streamfw_rabbit.amqp.message_headers import KEY_HEADER
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
 from streamfw_rabbit.topology.retry_queues import matches_a_rung
 from tests.helpers import eventually, pumps_of
@@ -104,7 +104,9 @@ async def test_a_letter_without_a_route_names_the_remedy_and_never_returns_to_it
 
 
 @pytest.mark.parametrize(
-    ("exchange", "headers", "runs"), [("", {}, 2), ("failed", {KEY: "orders"}, 1)], ids=["other exchange", "with a key"]
+    ("exchange", "headers", "runs"),
+    [("", {}, 2), ("failed", {KEY_HEADER: "orders"}, 1)],
+    ids=["other exchange", "with a key"],
 )
 async def test_a_letter_does_not_circle_through_an_exchange_that_also_feeds_its_queue(
     rabbit: Rabbit, other: Raw, exchange: str, headers: dict[str, str], runs: int, caplog: pytest.LogCaptureFixture

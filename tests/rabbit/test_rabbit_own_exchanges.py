@@ -8,7 +8,7 @@ import pytest
 from streamfw import App, Batch, DeadLetter, Reject, Retry, subscriber
 from streamfw.inbox import Inbox
 from streamfw_rabbit import Exchange, RabbitQueue
-from streamfw_rabbit.amqp.message_headers import DETOURS, routes_before_detours
+from streamfw_rabbit.amqp.message_headers import DETOURS_HEADER, routes_before_detours
 from tests.helpers import eventually
 from tests.inbox.test_inbox_names import counted
 from tests.releases.test_details_beside import database_of
@@ -134,4 +134,4 @@ async def test_a_letter_that_another_client_moves_back_keeps_the_identity(rabbit
 
 @pytest.mark.parametrize("value", [None, "text", [1, {}, ["a"], {"queue": "a", "reason": "", "routing-keys": []}]])
 def test_malformed_headers_are_no_detour(value):
-    assert routes_before_detours({"x-death": value, DETOURS: value}) == {}
+    assert routes_before_detours({"x-death": value, DETOURS_HEADER: value}) == {}

@@ -9,12 +9,14 @@ import pytest
 from streamfw.config.brokers import make_broker
 from streamfw.errors import ConfigError
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.settings import Settings, connection_options, parsed
+from streamfw_rabbit.settings import Settings, connection_options, parse_settings
 from tests.services._certificates import make_certificates
 
 
 def test_a_url_names_servers_login_vhost_and_options() -> None:
-    settings = parsed("amqp://us%40er:p%2Fw%3A@h1:5673,h2,[::1],[fe80::1%25eth0]:5674/a%2Fb?heartbeat=30&window=10")
+    settings = parse_settings(
+        "amqp://us%40er:p%2Fw%3A@h1:5673,h2,[::1],[fe80::1%25eth0]:5674/a%2Fb?heartbeat=30&window=10"
+    )
     assert settings == Settings(
         hosts=(("h1", 5673), ("h2", 5672), ("::1", 5672), ("fe80::1%eth0", 5674)),
         username="us@er",
@@ -27,23 +29,27 @@ def test_a_url_names_servers_login_vhost_and_options() -> None:
 
 @pytest.mark.parametrize("url", ["amqp://localhost", "amqp://localhost/", "amqp://localhost/%2F"])
 def test_a_url_alone_is_the_defaults(url: str) -> None:
-    assert parsed(url) == Settings(hosts=(("localhost", 5672),), vhost="/", username="guest", password="guest")
+    assert parse_settings(url) == Settings(hosts=(("localhost", 5672),), vhost="/", username="guest", password="guest")
 
 
 def test_tls_has_a_port_of_its_own() -> None:
-    settings = parsed("amqps://h1,h2:1")
+    settings = parse_settings("amqps://h1,h2:1")
     assert (settings.tls, settings.hosts) == (True, (("h1", 5671), ("h2", 1)))
     assert connection_options(settings, "testing").tls is not None
-    assert connection_options(parsed("amqp://h"), "testing").tls is None
+    assert connection_options(parse_settings("amqp://h"), "testing").tls is None
 
 
 def test_an_argument_wins_over_the_url_and_none_is_none() -> None:
-    settings = parsed("amqp://u:p@h/v?window=5&priorities=3", window=6, password="other", vhost="w", priorities=None)
+    settings = parse_settings(
+        "amqp://u:p@h/v?window=5&priorities=3", window=6, password="other", vhost="w", priorities=None
+    )
     assert (settings.window, settings.password, settings.vhost, settings.priorities) == (6, "other", "w", 3)
 
 
 def test_how_one_connects() -> None:
-    options = connection_options(parsed("amqp://u:p@h:1/v?name=shop&transport=aiormq&connect_timeout=3"), "consuming")
+    options = connection_options(
+        parse_settings("amqp://u:p@h:1/v?name=shop&transport=aiormq&connect_timeout=3"), "consuming"
+    )
     assert (options.hosts, options.user, options.password, options.vhost) == ((("h", 1),), "u", "p", "v")
     assert (options.name, options.transport, options.timeout) == ("shop consuming", "aiormq", 3.0)
     assert "'p'" not in repr(options)
@@ -57,13 +63,13 @@ def certificates(tmp_path: Path) -> Path:
 
 def test_certificates(certificates: Path) -> None:
     ca, cert, key = (certificates / name for name in ("ca.crt", "server.crt", "server.key"))
-    settings = parsed("amqps://h/?auth=external", ca=ca, cert=cert, key=key)
+    settings = parse_settings("amqps://h/?auth=external", ca=ca, cert=cert, key=key)
     assert settings.ca == str(ca)
-    assert parsed(f"amqps://h/?auth=external&cafile={ca}&certfile={cert}&keyfile={key}") == settings
+    assert parse_settings(f"amqps://h/?auth=external&cafile={ca}&certfile={cert}&keyfile={key}") == settings
     options = connection_options(settings, "testing")
     assert (options.auth, options.tls is not None) == ("external", True)
     with pytest.raises(ValueError, match="not a certificate and its key"):
-        parsed("amqps://h", cert=ca, key=ca)
+        parse_settings("amqps://h", cert=ca, key=ca)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +113,7 @@ def test_certificates(certificates: Path) -> None:
 )
 def test_what_is_wrong_is_named(url: str, said: str) -> None:
     with pytest.raises(ValueError) as caught:
-        parsed(url)
+        parse_settings(url)
     assert said in str(caught.value)
 
 
@@ -178,7 +184,7 @@ def test_no_password_in_what_is_said(url: str) -> None:
 
 
 def test_settings_and_broker_show_no_password() -> None:
-    assert "s3cr3t" not in repr(parsed("amqp://u:s3cr3t@h"))
+    assert "s3cr3t" not in repr(parse_settings("amqp://u:s3cr3t@h"))
     assert "s3cr3t" not in repr(RabbitBroker("amqp://u:s3cr3t@h/v"))
 
 

@@ -13,7 +13,7 @@ from streamfw.message import Headers
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import bodies, ids, numbered, outgoing
 from streamfw_redis.client import Script
-from streamfw_redis.consume.standby import Standby
+from streamfw_redis.consume.standby import StandbySources
 from tests.helpers import eventually
 
 from .kit import broker_of, member
@@ -131,6 +131,6 @@ async def test_one_look_covers_many_streams(provider, client):
     tasks = Supervisor()
     called = asyncio.Event()
     async with broker_of(provider).connect() as connection:
-        Standby(connection._client, tasks).add(called.set, dict.fromkeys(numbered(MANY), (0, 0)))
+        StandbySources(connection._client, tasks).add(called.set, dict.fromkeys(numbered(MANY), (0, 0)))
         await eventually(called.is_set)
         await tasks.close()

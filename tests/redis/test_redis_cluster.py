@@ -25,7 +25,7 @@ from streamfw.util.addresses import same_broker
 from streamfw_redis import Channel, RedisBroker
 from streamfw_redis.client import Script
 from streamfw_redis.layout import SHARED_KEYS
-from streamfw_redis.slots import Slot, slot_of
+from streamfw_redis.slots import HashSlot, slot_of
 from tests.helpers import PATIENCE, eventually
 from tests.services._homes import free_port
 from tests.services.redis_cluster import own_cluster
@@ -59,7 +59,7 @@ async def until_refused(cluster):
 
 @given(st.lists(st.text("{}a:", max_size=5).map(str.encode), unique=True))
 def test_keys_lie_in_one_slot_and_differ(names):
-    slot = Slot("a")
+    slot = HashSlot("a")
     keys = [slot.key(key) for name in names for key in (name, b"streamfw:later:" + name)]
     assert all(key_slot(key) == slot.number for key in keys)
     assert len(set(keys)) == len(keys)
@@ -239,7 +239,7 @@ async def test_a_redirection_fails_no_command_that_waits_for_a_connection(cluste
         monkeypatch.setattr(client, "connect", connect_during_a_redirection)
         await asyncio.to_thread(cluster.move, tag)
         assert await connection.publish([outgoing("orders")]) == [None]
-        assert [socket.retired for socket in opened] == [True, False]
+        assert [socket.is_retired for socket in opened] == [True, False]
 
 
 async def test_an_idle_source_and_a_channel_follow_the_slot(cluster, tag):

@@ -47,7 +47,7 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
         (old,) = await one.take(1)
         expire(client)
         old.claim.until = 0.0
-        one.source._lose_what_lapsed()
+        one.source._check_leases()
         await one.source._pending.sweep()
         assert [type(error) for error in await one.settle([old], Retry(0))] == [LeaseLost]
         (new,) = await one.take(1)

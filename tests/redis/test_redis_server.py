@@ -20,8 +20,8 @@ from streamfw.observe.promises import has_declared
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
-from streamfw_redis.client import Client
-from streamfw_redis.errors import answered
+from streamfw_redis.client import RedisClient
+from streamfw_redis.errors import translate_error
 from tests.helpers import eventually
 from tests.services import redis
 from tests.services._certificates import make_certificates
@@ -115,10 +115,10 @@ async def test_publishes_after_a_nat_has_forgotten_the_idle_connections(own_redi
 
 
 async def test_an_idle_connection_that_answers_is_kept_and_a_busy_one_is_not_tested(own_redis, client, monkeypatch):
-    monkeypatch.setattr("streamfw_redis.client._ANSWERED", 600)
+    monkeypatch.setattr("streamfw_redis.client._HEALTH_CHECK_SECONDS", 600)
     async with broker_of(own_redis, health_check_interval=300).connect() as connection:
         client.config_resetstat()
-        (await connection._client.socket()).heard -= 301
+        (await connection._client.socket()).last_received_at -= 301
         for _ in range(3):
             assert await connection.publish([outgoing("orders")]) == [None]
         assert (calls(client)["hello"], client.info()["total_connections_received"]) == (1, 0)
@@ -126,7 +126,7 @@ async def test_an_idle_connection_that_answers_is_kept_and_a_busy_one_is_not_tes
 
 @pytest.mark.parametrize("code", ["CROSSSLOT", "ERR CROSSSLOT"])
 def test_shards_behind_a_proxy_are_refused_with_the_remedy(code):
-    error = answered(f"{code} Keys in request don't hash to the same slot", "Redis")
+    error = translate_error(f"{code} Keys in request don't hash to the same slot", "Redis")
     assert (type(error), "NoCluster" in str(error)) == (BrokerRefused, True)
 
 
@@ -240,12 +240,12 @@ async def test_warnings_about_settings_that_lose_data(own_redis, client):
 
 
 async def test_a_server_that_shows_only_some_settings(own_redis, client, monkeypatch):
-    call = Client.call
+    call = RedisClient.call
 
     async def with_few_settings(self, *command):
         return await call(self, *(("CONFIG", "GET", "maxmemory") if command[0] == "CONFIG" else command))
 
-    monkeypatch.setattr(Client, "call", with_few_settings)
+    monkeypatch.setattr(RedisClient, "call", with_few_settings)
     client.config_set("appendonly", "no", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
     assert await warnings_of(own_redis.url) == ["appendonly is off", "maxmemory-policy is allkeys-lru"]
 

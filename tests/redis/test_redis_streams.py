@@ -12,7 +12,7 @@ from streamfw.errors import BrokerUnavailable, LeaseLost, NotPutBack, SettleBloc
 from streamfw.message import ERROR_TYPE, Headers
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import bodies, ids, numbered
-from streamfw_redis.client import Client
+from streamfw_redis.client import RedisClient
 from streamfw_redis.consume import scripts, standby
 from streamfw_redis.errors import Cut
 from streamfw_redis.layout import script_keys
@@ -160,7 +160,7 @@ async def test_a_message_that_kills_its_process_becomes_the_only_dead_letter(own
 
 
 async def test_a_claim_whose_answer_is_lost_costs_no_attempt_and_is_not_overtaken(own_redis, monkeypatch):
-    run, cut = Client.run, []
+    run, cut = RedisClient.run, []
 
     async def losing(self, script, *arguments):
         answer = await run(self, script, *arguments)
@@ -171,7 +171,7 @@ async def test_a_claim_whose_answer_is_lost_costs_no_attempt_and_is_not_overtake
 
     async with member(own_redis, ordered_by="key") as one:
         sent = await one.send("orders", *numbered(4), key="k")
-        monkeypatch.setattr(Client, "run", losing)
+        monkeypatch.setattr(RedisClient, "run", losing)
         taken = await one.take(2)
         late = await run(one.connection._client, *cut[0])
         assert late[:2] == [[], []], "the same claim, arriving late, takes nothing"
@@ -184,7 +184,7 @@ async def test_an_ordered_source_loses_all_entries_with_one(own_redis):
         sent = await one.send("orders", *numbered(3), key="k")
         first, second = await one.take(1) + await one.take(1)
         first.claim.until = 0.0
-        one.source._lose_what_lapsed()
+        one.source._check_leases()
         again = await one.take(3)
         assert first.lost and second.lost
         assert (ids(again), [entry.attempt for entry in again]) == (sent, [2, 2, 1])
@@ -203,7 +203,7 @@ async def test_attempts_in_the_process_are_stored(own_redis, client):
 
 
 async def test_a_backlog_passes_no_script_but_returned_entries_come_first(own_redis, client, monkeypatch):
-    monkeypatch.setattr("streamfw_redis.consume.source._PLAIN", 600)
+    monkeypatch.setattr("streamfw_redis.consume.source._PLAIN_READ_SECONDS", 600)
     async with member(own_redis) as one:
         sent = await one.send("orders", *numbered(1000))
         await one.acknowledge(await one.take(100))
@@ -301,14 +301,14 @@ def lose_to_a_rival(client):
 
 async def let_it_stand_by(one, client):
     await one.expect_nothing(0)
-    for lost in range(standby.LOSSES):
+    for lost in range(standby.LOSSES_UNTIL_STANDBY):
         await eventually(lambda: one.connection._watcher._positions and one.source._losses == lost)  # noqa: B023
         lose_to_a_rival(client)
     await eventually(lambda: one.connection._standby._positions)
 
 
 async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, client, monkeypatch):
-    monkeypatch.setattr(standby, "LOOK", 600)
+    monkeypatch.setattr(standby, "CHECK_INTERVAL", 600)
     async with member(own_redis, settings={"poll": 600}) as one:
         await let_it_stand_by(one, client)
         client.config_resetstat()
@@ -318,7 +318,7 @@ async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, cli
         assert "evalsha" not in calls(client) and calls(client).get("xread", 0) <= 1
 
         one.source.wake()  # as its poll does
-        await eventually(lambda: one.source._losses == standby.LOSSES + 1)
+        await eventually(lambda: one.source._losses == standby.LOSSES_UNTIL_STANDBY + 1)
         one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)  # because the stream has become quiet
         client.xadd("orders", {"body": "1"})
@@ -326,11 +326,11 @@ async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, cli
 
 
 async def test_a_source_that_stands_by_races_again_after_some_polls(own_redis, client, monkeypatch):
-    monkeypatch.setattr(standby, "LOOK", 600)
+    monkeypatch.setattr(standby, "CHECK_INTERVAL", 600)
     async with member(own_redis, settings={"poll": 600}) as one:
         await let_it_stand_by(one, client)
-        for polls in range(standby.POLLS):
-            await eventually(lambda: one.source._losses == standby.LOSSES + polls)  # noqa: B023
+        for polls in range(standby.MAX_STANDBY_POLLS):
+            await eventually(lambda: one.source._losses == standby.LOSSES_UNTIL_STANDBY + polls)  # noqa: B023
             lose_to_a_rival(client)
             one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)

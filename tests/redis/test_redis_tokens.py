@@ -49,7 +49,7 @@ def until_each_logs_in(monitor, ports):
 
 
 async def test_shared_blocked_and_subscribed_connections_log_in_again(site, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw_redis.consume.watcher._BLOCK", 600)
+    monkeypatch.setattr("streamfw_redis.consume.watcher._BLOCK_SECONDS", 600)
     token = "first"
     broker = broker_of(site, password=lambda: token, password_refresh=0.1, poll=600)
     with site.primary.client() as client:
@@ -86,7 +86,7 @@ async def test_a_busy_channel_misses_nothing_while_a_token_is_refused_and_then_a
         await eventually(listener.source._is_full)
         await listener.send("prices", *numbered(1000, 1000))  # these lie before the answer to AUTH
         token = "too-early"
-        await eventually(lambda: listener.source._socket.waiting)
+        await eventually(lambda: listener.source._socket.pending)
         assert bodies(await listener.take(2000)) == numbered(2000)
 
         await eventually(lambda: len(re.findall(r"secret .* refuses the login.*failure 1\)", caplog.text)) == count)

@@ -10,7 +10,7 @@ import pytest
 from streamfw import App
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
-from streamfw.jobs.lookup import look_up
+from streamfw.jobs.lookup import look_up_job
 from tests.unit.jobs.kit import Detailed
 
 from .conftest import HERE, only
@@ -47,7 +47,7 @@ async def test_the_migration_is_needed_only_for_details_and_stops_nobody(release
     if unmigrated is not None:
         async with App(broker=unmigrated, components=[plain]).running() as app:
             assert await plain.cancel(await app.publish("work", 2))
-            assert (await look_up(app.connection(), old)).result == b"2"
+            assert (await look_up_job(app.connection(), old)).result == b"2"
         with closing(connect()) as using, pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
             await web.publish("work", 3, using=using)
         with pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):

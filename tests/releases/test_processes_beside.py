@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.observe.presence import read_listed
+from streamfw.observe.presence import read_stored_reports
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url
 
@@ -82,7 +82,7 @@ async def test_each_lists_the_other(release, kind, request):
 
     async with App(pack, name="new", broker=url).running() as app:
         old = asyncio.create_task(asyncio.to_thread(release.then, "-c", LISTED, url))
-        (listed,) = await eventually(lambda: read_listed(app.connection(), "old", "default"), 100)
+        (listed,) = await eventually(lambda: read_stored_reports(app.connection(), "old", "default"), 100)
         await app.publish("ends", 1)
         await old
     assert listed.report.activity.version == f"{RELEASES[release.name]}.0"

@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw.broker import Waiting
-from streamfw.brokerkit.leases.table import ending
+from streamfw.brokerkit.leases.table import update_for_outcome
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.transactions import Terms
@@ -133,14 +133,14 @@ async def test_no_statement_changes_a_row_that_another_process_has_taken(rows, o
         await rows.steal(lost)
         before, table = await rows.stored(lost), process.source._table
         assert set(await table.renew([kept, lost])) == {kept.id}
-        assert set(await table.ours([kept, lost])) == {kept.id}
+        assert set(await table.find_owned([kept, lost])) == {kept.id}
         kept.attempt = lost.attempt = 9
         await table.store_attempts([kept, lost])
-        await table.mark(lost, 5)
+        await table.store_recovered(lost, 5)
         for outcome in (ACK, Retry(0), Retry(LONG), Retry(LONG, counted=False), RELEASE, Drop(), DeadLetter("late")):
-            assert not await table.write([ending(lost, outcome, keeps_dead=True)]), outcome
+            assert not await table.write([update_for_outcome(lost, outcome, has_dead_letters=True)]), outcome
         assert await rows.db.column(f"select {rows.attempts} from {rows.table} where id = {kept.id}") == [9]
-        assert await table.finish([kept, lost]) == 1
+        assert await table.acknowledge([kept, lost]) == 1
         assert await rows.stored(lost) == before
         assert await _letters(process) == []
     assert await rows.stored(lost) == before
@@ -212,7 +212,7 @@ async def test_each_pause_that_is_put_back_holds_its_key(rows):
         found = {one.body: one for one in await process.take(5)}
         for text, pause in ((b"a1", BRIEFLY), (b"a2", LONG), (b"b1", LONG)):
             process.source.put_back([Waiting(found[text], pause, holds_key=True)])
-            await process.source._store_put_back()
+            await process.source._flush_requeued()
     async with rows.process(ordered_by="key") as successor:
         await successor.put("c1")
         assert set(bodies(await successor.until("c1"))) <= {b"a1", b"c1"}
@@ -276,7 +276,9 @@ async def test_a_former_owner_of_keys_commits_nothing_and_holds_no_key(rows):
         plain, shared, waiting = await process.take(3)
         await process.source._shards.close()
         await rows.db.sql("delete from streamfw.member")
-        assert not await process.source._table.write([ending(waiting, RELEASE, keeps_dead=True)._replace(after=LONG)])
+        assert not await process.source._table.write(
+            [update_for_outcome(waiting, RELEASE, has_dead_letters=True)._replace(delay=LONG)]
+        )
         for delivery in (plain, shared):
             with pytest.raises((LeaseLost, BrokerError)):
                 await _commit_effect(rows, process, [delivery], Terms(shared=delivery is shared))

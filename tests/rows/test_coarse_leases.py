@@ -32,15 +32,17 @@ async def test_a_claim_without_an_answer_returns_its_attempt_before_the_lease_en
             await process.put("a earlier", "b unseen", "c later")
             for key, offset in {"a": -2, "b": 0, "c": 2}.items():
                 stop_clocks(monkeypatch, fraction + offset)
-                await rows.lease_to_another(f"lane = '{key}'", claims._table.sql.later("leased_until", str(LEASE)))
+                await rows.lease_to_another(
+                    f"lane = '{key}'", claims._table.sql.seconds_from_now("leased_until", str(LEASE))
+                )
 
             claim = Claim(1, fraction + LEASE)
-            claims.unanswered.note(claim)
-            while claim in claims.unanswered.due:
-                due = max(claims.unanswered.due[claim], fraction)
+            claims.unanswered.record(claim)
+            while claim in claims.unanswered.search_at:
+                due = max(claims.unanswered.search_at[claim], fraction)
                 assert due < claim.until
                 stop_clocks(monkeypatch, due)
-                async with claims.unanswered.turn:
-                    await claims.unanswered.look()
+                async with claims.unanswered.lock:
+                    await claims.unanswered.search()
 
             assert [row[0] for row in await db.sql("select attempts from job order by id")] == [1, 0, 1]

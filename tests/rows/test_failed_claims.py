@@ -56,7 +56,8 @@ async def test_a_claim_that_has_outlasted_its_lease_is_given_back(rows, monkeypa
 
 @on(PLACES)
 async def test_bodies_that_are_read_after_the_claim_arrive_whole_and_in_order(rows, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.leases.claims._UNSEEN", 256)  # the first claim expects small bodies
+    # The first claim expects small bodies.
+    monkeypatch.setattr("streamfw.brokerkit.leases.claims._INITIAL_BODY_BYTES", 256)
     sent = ["a1".ljust(3000), "a2".ljust(5000), "a3"]
     received = []
     async with rows.process(ordered_by=None if rows.form == "rowlock" else "key") as process:

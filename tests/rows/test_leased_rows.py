@@ -60,9 +60,9 @@ async def test_a_former_owner_changes_no_row(table):
     before = await table.db.sql(everything)
     rows[0].attempt = 5
     await source._table.store_attempts(rows)
-    await source._table.mark(rows[0], 5)
+    await source._table.store_recovered(rows[0], 5)
     assert not await source._table.renew(rows)
-    assert not await source._table.ours(rows)
+    assert not await source._table.find_owned(rows)
     outcomes = [Retry(60), Retry(60, counted=False), RELEASE, DeadLetter("late")]
     errors = await source.settle(list(map(Settlement, rows, outcomes)))
     assert [type(error) for error in errors] == [LeaseLost] * 4
@@ -94,8 +94,8 @@ async def test_a_late_success_ends_only_the_message_that_has_run(table, has_noti
     source = await table.source()
     _, requested_again, replaced = rows = await fetch(source)
     await table.take_over(*rows)
-    await table.change(table.later, requested_again)
-    await table.change("message_id = '9'", replaced)
+    await table.decode_change(table.later, requested_again)
+    await table.decode_change("message_id = '9'", replaced)
     if has_noticed:
         await renew(source)
     await settle(source, rows, ACK)
@@ -156,7 +156,7 @@ async def test_only_the_rows_of_a_claim_without_an_answer_are_given_back(table):
     await source.fetch(1, 10**8)
     unseen = await fetch(source)
     source.out.remove([row.id for row in unseen])
-    source._claimer.unanswered.note(unseen[0].claim)
+    source._claimer.in_doubt.record(unseen[0].claim)
     assert [(int(row.body), row.attempt) for row in await fetch(source)] == [(2, 1), (3, 1)]
 
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from streamfw_postgres.embedded.sharing import Shared
+from streamfw_postgres.embedded.sharing import ServerUser
 from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
 
 __all__ = [
@@ -43,7 +43,7 @@ class Service(ABC):
 
     def __init__(self, home: Path) -> None:
         self.home = home
-        self.shared = Shared(home, mode=0o711)
+        self.shared = ServerUser(home, mode=0o711)
 
     def join(self) -> Steps:
         yield from self.shared.join(self._start)
@@ -123,7 +123,7 @@ def _remove_if_unused(home: Path) -> None:
     if make is None:
         return  # of a kind that this run does not use: left to one that does
     service = make(home)
-    service.shared = Shared(home, patience=0.0, mode=0o711)
+    service.shared = ServerUser(home, timeout=0.0, mode=0o711)
     try:
         try:
             run(service.shared.join(_nothing))

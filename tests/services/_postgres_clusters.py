@@ -9,8 +9,8 @@ import subprocess
 from pathlib import Path
 
 from streamfw_postgres.embedded.binaries import Account
-from streamfw_postgres.embedded.data_directory import ensure_data
-from streamfw_postgres.embedded.processes import Programs
+from streamfw_postgres.embedded.data_directory import ensure_data_directory
+from streamfw_postgres.embedded.processes import ServerPrograms
 from streamfw_postgres.embedded.steps import Steps
 
 __all__ = ["PASSWORD", "new_cluster"]
@@ -28,10 +28,10 @@ _archives: dict[Path, bytes] = {}
 def new_cluster(binaries: Path, account: Account, data: Path) -> Steps:
     """Create the directory `data` as `initdb` does, with a system identifier that no other cluster has."""
     if binaries not in _archives:
-        programs = Programs(binaries, account, data.with_name("server.log"))
+        programs = ServerPrograms(binaries, account, data.with_name("server.log"))
         with open(os.devnull, "rb") as no_lock:
-            yield from ensure_data(
-                programs, data, user="postgres", password=PASSWORD, sync=False, lock=no_lock.fileno()
+            yield from ensure_data_directory(
+                programs, data, user="postgres", password=PASSWORD, sync=False, lock_fd=no_lock.fileno()
             )
         _archives[binaries] = subprocess.check_output(["tar", "-cf", "-", "."], cwd=data)
         return

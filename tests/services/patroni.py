@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from streamfw_postgres.embedded.binaries import plain_account
+from streamfw_postgres.embedded.binaries import unprivileged_account
 
 from ._homes import Service, fail, free_port, register, running
 from .postgres import NEWEST, Postgres
@@ -32,11 +32,11 @@ for link in pathlib.Path("/proc").glob("[0-9]*/cwd"):
         if link.readlink().is_relative_to(sys.argv[1]):
             os.kill(int(link.parent.name), 9)"""
     # In a container, only their own account may read these links.
-    subprocess.run([sys.executable, "-c", script, folder], cwd="/", check=True, **plain_account().run_as())
+    subprocess.run([sys.executable, "-c", script, folder], cwd="/", check=True, **unprivileged_account().run_as())
 
 
 def _spawn(folder: Path, *command: str) -> subprocess.Popen[bytes]:
-    account = plain_account()
+    account = unprivileged_account()
     os.chown(folder, account.uid, account.gid)
     environment = {"PATH": os.defpath, "HOME": str(folder), "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     with (folder / "log").open("ab") as log:
@@ -71,7 +71,7 @@ class Member:
                 "listen": address,
                 "connect_address": address,
                 "data_dir": str(self.folder / "data"),
-                "bin_dir": str(NEWEST.binaries(plain_account())),
+                "bin_dir": str(NEWEST.binaries(unprivileged_account())),
                 "authentication": {"superuser": login, "replication": login | {"username": "replicator"}},
                 "pg_hba": [f"host {database} all 127.0.0.1/32 scram-sha-256" for database in ("all", "replication")],
                 "basebackup": ["no-sync", {"checkpoint": "fast"}],

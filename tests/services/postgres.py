@@ -32,8 +32,8 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from streamfw_postgres import PostgresBroker, migrate
-from streamfw_postgres.embedded.binaries import Account, plain_account, wheel_binaries
-from streamfw_postgres.embedded.server import PostgresServer, State
+from streamfw_postgres.embedded.binaries import Account, unprivileged_account, wheel_binaries
+from streamfw_postgres.embedded.server import PostgresServer, ServerState
 from streamfw_postgres.embedded.steps import EmbeddedError, Steps
 
 from ._certificates import make_certificates
@@ -219,21 +219,21 @@ class _Service(Service):
             self._follows.back_up(self.home / "data", for_standby=True)
         elif not (self._is_shared or self._fsync or (self.home / "data").exists()):
             remembered(self.home / "password", lambda: PASSWORD)
-            account = plain_account()
+            account = unprivileged_account()
             yield from new_cluster(self.kind.binaries(account), account, self.home / "data")
         for last in (False, False, True):
             self.configure()
             try:
-                yield from self.server.starting()
+                yield from self.server.start_steps()
                 return
             except EmbeddedError:
                 # Between our look for a free port and the server's use of it somebody else may take it.
-                if last or "could not create any TCP/IP sockets" not in self.server.log_says():
+                if last or "could not create any TCP/IP sockets" not in self.server.describe_log_tail():
                     raise
                 (self.home / "port").unlink()
 
     def configure(self) -> None:
-        account = plain_account()
+        account = unprivileged_account()
         settings = dict(self.settings)
         if self.kind.tls:
             settings |= _tls(self.home, account)
@@ -250,11 +250,11 @@ class _Service(Service):
         )
 
     def _end(self) -> Steps:
-        account = plain_account()
+        account = unprivileged_account()
         server = self._server or PostgresServer(Path("/"), self.home, account=account, password="")
-        if server.state() is not State.STOPPED:
+        if server.state() is not ServerState.STOPPED:
             _signal_all(server, signal.SIGCONT)
-            yield from server.stopping()
+            yield from server.stop_steps()
 
     def version(self) -> str:
         async def ask() -> str:
@@ -366,7 +366,7 @@ class OwnPostgres:
             self.server.settings = usual
         end = time.monotonic() + 60
         while (data / "postmaster.pid").read_text().split()[-1] != "ready":
-            assert time.monotonic() < end, self.server.log_says()
+            assert time.monotonic() < end, self.server.describe_log_tail()
             time.sleep(0.02)
 
     def freeze(self) -> None:
@@ -505,7 +505,7 @@ def _tls(home: Path, account: Account) -> dict[str, str]:
         (unfinished / "ca.key").unlink()
         shutil.copyfile(unfinished / "ca.crt", home / "ca.crt")
         for file in (unfinished, *unfinished.iterdir()):
-            if not account.is_us:
+            if not account.is_current:
                 os.chown(file, account.uid, account.gid)
         unfinished.rename(server)
     return {

@@ -25,7 +25,7 @@ from urllib.parse import quote
 
 import asyncpg
 
-from streamfw_postgres.embedded.server import State
+from streamfw_postgres.embedded.server import ServerState
 from tests.helpers import eventually
 
 from .postgres import NEWEST, Kind, OwnPostgres, cheap_verifier, own, run_directory
@@ -57,7 +57,7 @@ class Node:
 
     @property
     def is_running(self) -> bool:
-        return self.own.server.state() is State.READY
+        return self.own.server.state() is ServerState.READY
 
     async def _call(self, method: str, sql: str, *arguments: object) -> Any:
         connection = await self.facts.connect()

@@ -13,7 +13,7 @@ from streamfw.errors import BrokerRefused, ConfigError, Unavailable
 from streamfw.message import Headers, Outgoing
 from streamfw.outcome import ACK, Retry
 from streamfw_sqlite import SqliteBroker
-from streamfw_sqlite.worker import Worker
+from streamfw_sqlite.worker import ConnectionThread
 from tests.helpers import eventually
 
 
@@ -111,7 +111,7 @@ async def test_a_busy_file_refuses_and_then_goes_on(file):
 
 
 async def test_a_source_that_cannot_give_back_says_why(file, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSING", 0.01)
+    monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSE_TIMEOUT_SECONDS", 0.01)
     async with file.broker(busy_timeout=3600).connect() as connection:
         await connection.publish(messages(b"1"))
         source = await connection.open(Subscription("orders"))
@@ -150,7 +150,7 @@ async def test_nothing_is_accepted_into_a_removed_file(file, ending):
 
 
 async def test_a_group_that_is_forgotten_while_it_runs_is_registered_again(file, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw.brokerkit.sql.connection._NOTE_READERS", 0.01)
+    monkeypatch.setattr("streamfw.brokerkit.sql.connection._MAINTENANCE_SECONDS", 0.01)
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("orders", group="a"))
         await connection.open(Subscription("orders", group="b"))
@@ -188,8 +188,8 @@ async def test_the_commit_of_another_process_wakes_no_other_queue(file):
 async def test_a_claim_and_a_settlement_are_one_hop_each(file, monkeypatch):
     async with file.broker().connect() as connection:
         await connection.publish(messages(*[b"1"] * 200))
-        source, hops, call = await connection.open(Subscription("orders")), [], Worker.call
-        monkeypatch.setattr(Worker, "call", lambda *arguments: hops.append(1) or call(*arguments))
+        source, hops, call = await connection.open(Subscription("orders")), [], ConnectionThread.call
+        monkeypatch.setattr(ConnectionThread, "call", lambda *arguments: hops.append(1) or call(*arguments))
         taken = await source.fetch(200, 10**9)
         assert not await source.settle([Settlement(one, ACK) for one in taken])
         assert (len(taken), len(hops)) == (200, 2)

@@ -12,7 +12,7 @@ from tests.helpers import eventually, pumps_of
 
 
 async def test_a_suspect_that_waits_for_a_rate_stops_nobody(tmp_path, monkeypatch):
-    monkeypatch.setattr(suspects, "PATIENCE", 3600.0)
+    monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 3600.0)
     brokers, keys = {"default": f"sqlite:///{tmp_path}/queues.db"}, []
     async with App(brokers=brokers).running() as publisher:
         for key in ("hot", "hot", "hot", "other"):
@@ -50,7 +50,7 @@ def is_blamed(path):
 
 
 async def test_a_subscriber_that_waits_for_a_suspect_names_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(suspects, "PATIENCE", 3600.0)
+    monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 3600.0)
     app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1)), [], asyncio.Event()
 
     @app.subscriber("jobs")
@@ -72,13 +72,13 @@ async def test_a_subscriber_that_waits_for_a_suspect_names_it(tmp_path, monkeypa
 
 
 async def test_long_suspects_stop_the_others_only_once(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(suspects, "PATIENCE", 0.2)
+    monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 0.2)
     app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1, 2, 3, 4)), [], asyncio.Event()
 
     @app.subscriber("jobs", workers=4)
     async def job(number: int) -> None:
         begun.append(number)
-        monkeypatch.setattr(suspects, "PATIENCE", 3600.0)
+        monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 3600.0)
         await go_on.wait()
 
     async with app.running():
@@ -91,7 +91,7 @@ async def test_long_suspects_stop_the_others_only_once(tmp_path, monkeypatch, ca
 
 @pytest.mark.parametrize(("crashes", "blamed"), [(5, False), (6, True)])
 async def test_a_killer_that_can_never_be_alone_is_blamed_in_the_end(tmp_path, monkeypatch, crashes, blamed):
-    monkeypatch.setattr(suspects, "PATIENCE", 0.05)
+    monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 0.05)
     path, go_on, verdicts = tmp_path / "queues.db", asyncio.Event(), []
     brokers = await suspected(path, 1, recovered=crashes, attempts=crashes)
     app, begun = App(brokers=brokers | {"beside": "memory://"}), asyncio.Event()
@@ -117,7 +117,7 @@ async def test_a_killer_that_can_never_be_alone_is_blamed_in_the_end(tmp_path, m
 
 @pytest.mark.parametrize(("crashes", "blamed"), [(8, False), (9, True)])
 async def test_a_suspect_that_never_ends_lets_the_others_continue(tmp_path, monkeypatch, crashes, blamed):
-    monkeypatch.setattr(suspects, "LONGEST", 0.05)
+    monkeypatch.setattr(suspects, "LONG_ISOLATION_SECONDS", 0.05)
     path, begun, go_on, verdicts = tmp_path / "queues.db", asyncio.Event(), asyncio.Event(), []
     brokers = await suspected(path, 1, recovered=suspects.SURVIVED + crashes, attempts=crashes)
     app = App(brokers=brokers | {"beside": "memory://"})
@@ -142,7 +142,7 @@ async def test_a_suspect_that_never_ends_lets_the_others_continue(tmp_path, monk
 
 
 async def test_a_claim_that_hangs_keeps_no_suspect_of_another_subscriber_waiting(tmp_path, monkeypatch):
-    monkeypatch.setattr("streamfw.engine.runtime.control.COMMIT", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.control.COMMIT_TIMEOUT_SECONDS", 0.05)
     app, handled = App(brokers=await suspected(tmp_path / "queues.db", 1)), []
     claiming, answer = asyncio.Event(), asyncio.Event()
 

@@ -13,7 +13,7 @@ from streamfw.brokerkit.sql.own_rows import OwnRows
 from streamfw.errors import Rejected
 from streamfw.outcome import ACK
 from streamfw_sqlite import QueueTable, Transaction
-from streamfw_sqlite.session import _Session
+from streamfw_sqlite.session import _SqliteSession
 from tests.helpers import eventually, pumps_of
 
 LEASED = {"id": "id", "leased_until": "until"}
@@ -139,7 +139,7 @@ async def test_the_next_due_time_is_the_one_that_a_claim_sees(file, monkeypatch,
     async def new_year(session):
         return 1893456000 * 10**6
 
-    monkeypatch.setattr(_Session, "now", new_year)
+    monkeypatch.setattr(_SqliteSession, "now", new_year)
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("job", source=QueueTable("job", **LEASED, due="due")))
         assert [await source._rows.next_due(monotonic()) for _ in range(2)] == [seconds] * 2

@@ -16,10 +16,10 @@ from streamfw.message import Outgoing
 from streamfw.outcome import ACK
 from streamfw_sqlite.broker import migrate
 from streamfw_sqlite.columns import DeclaredColumn, column_facts
-from streamfw_sqlite.errors import failure, translated
+from streamfw_sqlite.errors import classify_failure, translated
 from streamfw_sqlite.report_files import ReportFiles
 from streamfw_sqlite.transaction import WriteLock
-from streamfw_sqlite.worker import Worker
+from streamfw_sqlite.worker import ConnectionThread
 from tests.helpers import PATIENCE
 
 TABLE = QueueTable("job", id="id", done="done", due="due")
@@ -40,7 +40,7 @@ async def test_a_caller_blocks_others_only_while_it_has_the_write_lock(file):
 
 
 def test_the_thread_ends_with_its_own_event_loop_and_outlasts_others():
-    worker = Worker(Mock(), Mock())
+    worker = ConnectionThread(Mock(), Mock())
 
     async def ask():
         return await asyncio.wait_for(worker.call(threading.current_thread), PATIENCE)
@@ -74,9 +74,9 @@ def test_a_second_of_long_transactions_is_followed_by_a_gap_for_other_programs(t
         monkeypatch.setattr("streamfw_sqlite.transaction.time", clock)
         lock = WriteLock(Mock(path="shop.db"), Mock(insist=sqlite3.Connection.execute))
         for _ in range(turns):
-            lock.note_busy(seconds)
+            lock.record_busy(seconds)
         for expected in (0, gaps, gaps):
-            lock.lock(driver)
+            lock.lock_file(driver)
             assert locked_in_gap == [False] * expected
             driver.execute("commit")
 
@@ -96,7 +96,11 @@ def test_what_an_error_means(code, transient, kind, ending):
     cause = sqlite3.Error("text")
     cause.sqlite_errorcode = getattr(sqlite3, f"SQLITE_{code}")
     error = translated(cause, "shop.db")
-    assert (error.transient, failure(error), error.of_data) == (transient, kind, code == "CONSTRAINT_FOREIGNKEY")
+    assert (error.transient, classify_failure(error), error.of_data) == (
+        transient,
+        kind,
+        code == "CONSTRAINT_FOREIGNKEY",
+    )
     assert str(error).endswith(ending)
 
 

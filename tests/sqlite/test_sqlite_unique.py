@@ -55,7 +55,7 @@ async def test_a_replacement_inherits_no_pause(app, file, state):
 
 
 async def test_a_replacement_goes_behind_a_backlog_that_is_too_long_to_search(app, file, monkeypatch):
-    monkeypatch.setattr(unique, "_LOOK", 1)
+    monkeypatch.setattr(unique, "_MAX_SCANNED_ROWS", 1)
     await app.publish("q", 2, key="other")
     await app.publish("q", 3, key="k")
     await app.publish_unique("q", 4, "u", key="k", if_waiting="replace")
@@ -77,14 +77,14 @@ async def test_another_message_in_a_listed_row_is_left_alone(app, file):
 
 
 async def test_a_row_that_is_claimed_before_it_is_locked_is_not_replaced(app, file, monkeypatch):
-    read = unique.UniqueKeys._rows
+    read = unique.UniqueKeys._read_listed
 
     async def read_and_claim(keys, *args):
         rows = await read(keys, *args)
         await keys._session.run("update streamfw_message set token = 7 where body = ?", [b"1"])
         return rows
 
-    monkeypatch.setattr(unique.UniqueKeys, "_rows", read_and_claim)
+    monkeypatch.setattr(unique.UniqueKeys, "_read_listed", read_and_claim)
     assert (await app.publish_unique("q", 2, "u", if_waiting="replace")).how == "new"
     assert file.bodies() == [b"1", b"2"]
 
@@ -101,7 +101,7 @@ async def test_a_sweep_leaves_the_keys_of_all_waiting_rows(app, file):
     await add_groups(app, "r", "a", "b")
     for expected in ("new", "kept"):
         assert [(await app.publish_unique("r", 1, key)).how for key in "xy"] == [expected] * 2
-        await unique.sweep(app.connection().database)
+        await unique.sweep_keys(app.connection().database)
 
 
 async def test_the_window_of_a_later_message_stays_open(app):
@@ -110,7 +110,7 @@ async def test_the_window_of_a_later_message_stays_open(app):
     await app.publish_unique("r", 1, "u", window=HOUR, message_id="removed")
     await windows.read(database)
     await app.publish_unique("r", 2, "u", window=HOUR, message_id="later", if_waiting="replace")
-    await database.write(partial(windows.end, message_ids=["removed"]))
+    await database.write(partial(windows.end_windows, message_ids=["removed"]))
     assert list(await windows.read(database)) == ["later"]
 
 

@@ -10,7 +10,7 @@ from streamfw import App, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.outcome import ACK, DeadLetter, Retry
 from streamfw_sqlite import QueueTable
-from streamfw_sqlite.variables import within_limit
+from streamfw_sqlite.variables import fit_variable_limit
 from tests.helpers import worked_off
 
 MANY = 1100
@@ -35,7 +35,7 @@ def test_literals_mean_what_their_values_do():
         wanted = connection.execute(sql, [-1, *values]).fetchall()
         for limit in range(len(values) + 1):
             connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, limit)
-            assert connection.execute(*within_limit(connection, sql, [-1, *values])).fetchall() == wanted
+            assert connection.execute(*fit_variable_limit(connection, sql, [-1, *values])).fetchall() == wanted
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import httpx
 
 from streamfw.features.sqs.endpoint import Endpoint
 from streamfw.features.sqs.queues import Options, Queues
-from streamfw.features.sqs.redrive import Movers
+from streamfw.features.sqs.redrive import MoveTaskRunner
 from streamfw_postgres import PostgresBroker
 
 
@@ -15,7 +15,9 @@ async def sqs_sender(url, name):
     """Make a log a queue, and yield a function that sends a body with a key."""
     async with PostgresBroker(url).connect() as connection:
         queues = Queues(await connection.sqs_catalog(), Options())
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(Endpoint(queues, Movers(queues), {}))) as http:
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(Endpoint(queues, MoveTaskRunner(queues), {}))
+        ) as http:
 
             async def call(operation, **request):
                 headers = {"X-Amz-Target": f"AmazonSQS.{operation}"}

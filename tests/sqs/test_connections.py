@@ -8,7 +8,7 @@ import uvicorn
 from starlette.responses import Response
 from uvicorn.server import ServerState
 
-from streamfw.features.sqs.server import _Protocol
+from streamfw.features.sqs.server import _BoundedHeadProtocol
 
 HALF = b"POST / HTTP/1.1\r\nHost: x\r\n"
 
@@ -19,7 +19,9 @@ async def test_they_are_closed_and_a_long_poll_is_not(sent, answers):
         await asyncio.sleep(0.4)
         await Response("late")(scope, receive, send)
 
-    protocol = _Protocol(uvicorn.Config(slow, timeout_keep_alive=0.1, ws="none", log_config=None), ServerState(), {})
+    protocol = _BoundedHeadProtocol(
+        uvicorn.Config(slow, timeout_keep_alive=0.1, ws="none", log_config=None), ServerState(), {}
+    )
     ours, theirs = socket.socketpair()
     ours.sendall(sent)
     await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, theirs)

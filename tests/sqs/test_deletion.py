@@ -4,7 +4,7 @@ import pytest
 
 from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerError
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing
 from streamfw_postgres import Log, PostgresBroker
@@ -70,7 +70,7 @@ async def test_a_subscriber_that_restarts_does_not_bring_the_messages_back(conne
     if queue_first:
         await old.append(message(b"late"))
         await created(catalog)
-    await (await Reader.open(await connection.open_log(Log("q")), connection, "sqs")).close()
+    await (await SharedReader.open(await connection.open_log(Log("q")), connection, "sqs")).close()
     assert await has_only_new_messages(await created(catalog))
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from streamfw.features.sqs import budget, endpoint, managing, sending, shapes
 from streamfw.features.sqs.queues import Call, Options, Queues
-from streamfw.features.sqs.redrive import Movers
+from streamfw.features.sqs.redrive import MoveTaskRunner
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually
 
@@ -19,7 +19,7 @@ LARGE = "x" * 200_000
 @pytest.mark.postgres
 @pytest.mark.parametrize("in_attribute", [False, True])
 async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attribute):
-    monkeypatch.setattr(budget, "TOTAL", 500_000)
+    monkeypatch.setattr(budget, "BUDGET_BYTES", 500_000)
     reading, begun, answers = asyncio.Event(), [], []
 
     async def receive(name):
@@ -41,16 +41,16 @@ async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attr
 
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
         queues = Queues(await connection.sqs_catalog(), Options())
-        call, server = Call(queues, "", None, None), endpoint.Endpoint(queues, Movers(queues), {})
+        call, server = Call(queues, "", None, None), endpoint.Endpoint(queues, MoveTaskRunner(queues), {})
         try:
-            values = {"a": shapes.Value("String", LARGE)} if in_attribute else None
+            values = {"a": shapes.AttributeValue("String", LARGE)} if in_attribute else None
             for name in "ababab":
-                await managing.create_queue(call, shapes.Create(name, {"VisibilityTimeout": "3600"}))
-                await sending.send_message(call, shapes.Send(name, "", "x" if values else LARGE, None, values))
+                await managing.create_queue(call, shapes.CreateQueueRequest(name, {"VisibilityTimeout": "3600"}))
+                await sending.send_message(call, shapes.SendEntry(name, "", "x" if values else LARGE, None, values))
             receives = asyncio.gather(*map(receive, "ababab"))
             await eventually(lambda: len(begun) >= 2)
-            await eventually(lambda: (reader := queues._open["a"].joined) and reader.replica.machine.leased == 3)
-            await sending.send_message(call, shapes.Send("a", message_body="small"))
+            await eventually(lambda: (reader := queues._open["a"].joined_reader) and reader.replica.machine.leased == 3)
+            await sending.send_message(call, shapes.SendEntry("a", message_body="small"))
             await receive("a")
             assert (len(begun), [one["Body"] for one in answers]) == (2, ["small"])
             reading.set()

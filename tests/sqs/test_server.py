@@ -11,7 +11,7 @@ import botocore.auth
 import httpx
 import pytest
 
-from streamfw.features.sqs.endpoint import LARGEST
+from streamfw.features.sqs.endpoint import MAX_REQUEST_BYTES
 from tests.helpers import eventually_blocking
 
 from .kit import SECRET, Server, bodies, client, environment, refused
@@ -96,8 +96,8 @@ def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
             ("SendMessage", b'{"x":' + b"[" * 19_000, 400, "SerializationException"),
             ("SendMessage", b"{", 400, "SerializationException"),
             ("SendMessage", b'{"x":' + b"[" * 100_000, 400, "SerializationException"),
-            ("SendMessage", b" " * (LARGEST + 1), 413, "InvalidParameterValue"),
-            ("SendMessage", iter([b" " * LARGEST, b" "]), 413, "InvalidParameterValue"),
+            ("SendMessage", b" " * (MAX_REQUEST_BYTES + 1), 413, "InvalidParameterValue"),
+            ("SendMessage", iter([b" " * MAX_REQUEST_BYTES, b" "]), 413, "InvalidParameterValue"),
         ):
             answer = http.post(server.url, content=body, headers={"X-Amz-Target": f"AmazonSQS.{operation}"})
             assert (answer.status_code, answer.headers["x-amzn-query-error"]) == (status, f"{code};Sender")

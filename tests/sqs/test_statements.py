@@ -14,20 +14,20 @@ pytestmark = pytest.mark.usefixtures("migrated")
 @pytest.mark.postgres
 async def test_concurrent_requests_share_statements(database):
     async def cycle(number):
-        await sending.send_message(call, shapes.Send("q", message_body=str(number)))
-        (message,) = (await receiving.receive_message(call, shapes.Receive("q")))["Messages"]
-        await receiving.delete_message(call, shapes.Settle("q", receipt_handle=message["ReceiptHandle"]))
+        await sending.send_message(call, shapes.SendEntry("q", message_body=str(number)))
+        (message,) = (await receiving.receive_message(call, shapes.ReceiveRequest("q")))["Messages"]
+        await receiving.delete_message(call, shapes.ReceiptEntry("q", receipt_handle=message["ReceiptHandle"]))
         return int(message["Body"])
 
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
         call = Call(Queues(await connection.sqs_catalog(), Options()), "", None, None)
         try:
-            await managing.create_queue(call, shapes.Create("q", {"VisibilityTimeout": "3600"}))
+            await managing.create_queue(call, shapes.CreateQueueRequest("q", {"VisibilityTimeout": "3600"}))
             await cycle(0)
             call.queues.doubt()
             before = connection.sent
             assert sorted(await asyncio.gather(*map(cycle, range(200)))) == list(range(200))
             assert connection.sent - before < 60
-            assert (await (await call.queues.at("q")).joined.status()).in_work == 0
+            assert (await (await call.queues.at("q")).joined_reader.status()).in_work == 0
         finally:
             await call.queues.close()

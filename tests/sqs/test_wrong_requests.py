@@ -6,7 +6,7 @@ import pytest
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from streamfw.features.sqs.endpoint import LARGEST
+from streamfw.features.sqs.endpoint import MAX_REQUEST_BYTES
 
 from .kit import KEY, SECRET, bodies, refused
 
@@ -37,11 +37,11 @@ def test_malformed_bodies(server, http):
         ("CreateQueue", b'{"QueueName": 1}', (400, "InvalidParameterValue")),
         ("SendMessage", b"{", (400, "SerializationException")),
         ("SendMessageBatch", b'{"QueueUrl":"q","Entries":[%b{}]}' % (b"{}," * 10**5), (400, "SerializationException")),
-        ("SendMessage", b" " * (LARGEST + 1), (413, "InvalidParameterValue")),
+        ("SendMessage", b" " * (MAX_REQUEST_BYTES + 1), (413, "InvalidParameterValue")),
     ):
         answer = http.post(server.url, content=body, headers=signed(server, operation, body))
         assert error_of(answer) == expected, answer.text
-    unannounced = iter([b" " * LARGEST, b" "])
+    unannounced = iter([b" " * MAX_REQUEST_BYTES, b" "])
     answer = http.post(server.url, content=unannounced, headers=signed(server, "SendMessage"))
     assert error_of(answer) == (413, "InvalidParameterValue")
 

@@ -25,7 +25,7 @@ from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outbox import Outbox, Tracked
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
-from streamfw_kafka.errors import response_error, translated
+from streamfw_kafka.errors import response_error, translate_error
 from streamfw_rabbit.errors import AccessRefused
 from streamfw_redis.errors import Forbidden
 from streamfw_sqlite import Transaction
@@ -33,7 +33,7 @@ from tests.helpers import eventually, pumps_of
 from tests.store.store_kit import Bare, collector, sql
 
 AT_ONCE = Backoff(first=0.001, max=0.001)
-NO_TOPIC_RIGHT = translated(response_error(29), "publishing")
+NO_TOPIC_RIGHT = translate_error(response_error(29), "publishing")
 
 
 class Shop:
@@ -225,7 +225,7 @@ async def test_a_schedule_is_kept_in_the_store_and_publishes_on_the_default_brok
 
 @pytest.mark.parametrize("limit", [Limit(1), Limit(3), Limit(1, by="key")])
 async def test_processes_share_a_limit_and_take_turns(bare, limit, monkeypatch):
-    monkeypatch.setattr(reservations, "_VALID", 0.05)
+    monkeypatch.setattr(reservations, "_MIN_VALID_SECONDS", 0.05)
     running, most, handled = Counter(), Counter(), Counter()
 
     def process(name):

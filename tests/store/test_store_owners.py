@@ -101,8 +101,8 @@ async def test_pruning_removes_the_old_marks_of_all_consumers_and_no_owner(store
 
 @on_databases
 async def test_held_rows_are_found_by_their_queue_and_key(store, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.sql.outbox._PAGE", 2)
-    monkeypatch.setattr("streamfw.brokerkit.sql.outbox._TERMS", 2)
+    monkeypatch.setattr("streamfw.brokerkit.sql.outbox._INDEX_BATCH_ROWS", 2)
+    monkeypatch.setattr("streamfw.brokerkit.sql.outbox._MAX_UNION_TERMS", 2)
     registry = RelayStore.of(store).relays()
     await registry.announce("outbox.mq", KnownRelay("shop", "memory://shop"), LONG)
     held = registry.held()

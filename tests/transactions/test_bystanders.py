@@ -57,7 +57,7 @@ def test_only_a_sure_write_counts():
 
 
 def test_a_bulk_insert_is_not_parsed(monkeypatch):
-    monkeypatch.delattr("streamfw.orm.escapes.parsed")
+    monkeypatch.delattr("streamfw.orm.escapes.parse_statement")
     values = "(1), " * 10_000
     assert is_write(f"insert into a (updated) values {values} on conflict do update set b = 1")
     assert not is_write(f"with b as (values {values}) table b")

@@ -22,7 +22,7 @@ from streamfw.inbox import Inbox
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Pool, PostgresBroker, Queue, Transaction, Wal
 from streamfw_postgres.offsets import PostgresOffsets
-from streamfw_postgres.schema.migrate import planned
+from streamfw_postgres.schema.migrate import plan_migrations
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
@@ -112,7 +112,7 @@ async def purposes_on(server):
 @pytest.mark.postgres
 async def test_all_sessions_leave_a_frozen_primary_together(monkeypatch):
     """No time limit ends during the test. The schedule is so quick that it always meets the frozen server."""
-    monkeypatch.setattr("streamfw_postgres.sessions.database.LONG_STATEMENT", 1)
+    monkeypatch.setattr("streamfw_postgres.sessions.database.FAILOVER_CHECK_INTERVAL", 1)
     seen = set()
 
     @subscriber("leased")
@@ -197,7 +197,7 @@ async def test_all_sessions_leave_a_frozen_primary_together(monkeypatch):
 @pytest.mark.parametrize("way", ["direct", pytest.param("pooler", marks=pytest.mark.pgbouncer)])
 async def test_a_long_statement_of_ours_finishes_unless_its_server_is_replaced(way, monkeypatch):
     """A migration has no time limit, and nothing else connects meanwhile."""
-    monkeypatch.setattr("streamfw_postgres.sessions.database.LONG_STATEMENT", 0.3)
+    monkeypatch.setattr("streamfw_postgres.sessions.database.FAILOVER_CHECK_INTERVAL", 0.3)
 
     async def plan(connection, schema, sql, later):
         return [await connection.execute(sql)]
@@ -214,9 +214,9 @@ async def test_a_long_statement_of_ours_finishes_unless_its_server_is_replaced(w
         bystander = DedicatedConnection("bystander", database.connect, PATIENCE)
         stack.push_async_callback(bystander.close)
         await bystander.connect()
-        assert await planned(database.connect, "streamfw", ["select pg_sleep(1.5)"]) == ["SELECT 1"]
+        assert await plan_migrations(database.connect, "streamfw", ["select pg_sleep(1.5)"]) == ["SELECT 1"]
 
-        migrating = asyncio.create_task(planned(database.connect, "streamfw", ["select pg_sleep(600)"]))
+        migrating = asyncio.create_task(plan_migrations(database.connect, "streamfw", ["select pg_sleep(600)"]))
         sleeps = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
         await eventually(lambda: servers.primary.fetchval(sleeps))
         former = database.watch.identity

@@ -77,8 +77,8 @@ async def test_the_collector_runs_during_the_correction(site, maker, monkeypatch
             basket.cycle = basket
         await session.commit()
 
-    untouched = SessionUse.untouched
-    monkeypatch.setattr(SessionUse, "untouched", collect_first)
+    untouched = SessionUse.untouched_attributes
+    monkeypatch.setattr(SessionUse, "untouched_attributes", collect_first)
     async with maker(expire_on_commit=False) as session:
         await sales(site, maker, handler)
     assert site.sql("select total from basket") == [(1,), (1,)]

@@ -18,7 +18,7 @@ from sqlalchemy.orm import (
 )
 
 from streamfw import Message, Retry
-from streamfw.orm.joining.stand_ins import KEPT_CORRECTIONS
+from streamfw.orm.joining.stand_ins import MAX_KEPT_CORRECTIONS
 
 from .layered import maker_of
 from .test_joined_filters import sending
@@ -339,14 +339,14 @@ async def test_objects_that_no_retry_loads_again_are_freed(site, maker):
         await session.commit()
 
     kept = {}
-    numbers = range(10, 10 + 3 * KEPT_CORRECTIONS)
+    numbers = range(10, 10 + 3 * MAX_KEPT_CORRECTIONS)
     for number in numbers:
         site.sql(f"insert into cart values ({number}, 0)")
         site.sql(f"insert into line values ({number}, {number}, 0)")
     async with maker(expire_on_commit=False) as session:
         await sales(site, maker, handler, numbers, workers=1)
         gc.collect()
-        assert len([one for one in session if isinstance(one, Cart)]) <= KEPT_CORRECTIONS + 1
+        assert len([one for one in session if isinstance(one, Cart)]) <= MAX_KEPT_CORRECTIONS + 1
         cart = await session.get(Cart, kept["cart"].id, options=[selectinload(Cart.lines)])
         assert contents(cart) == (0, [0])
 

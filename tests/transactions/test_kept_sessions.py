@@ -21,7 +21,7 @@ from sqlalchemy.orm import (
 )
 
 from streamfw import App, Message
-from streamfw.brokerkit.store.callers import value_of
+from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.unit_of_work import after_commit
 from tests.helpers import PATIENCE, eventually
 
@@ -330,7 +330,7 @@ async def test_the_objects_of_a_dropped_session_that_has_published_can_join_anot
         charge = Charge(amount=1)
         session.add(charge)
         await app.publish("orders", 1, using=session)
-        await value_of(session.commit())
+        await maybe_await(session.commit())
         return charge
 
     async with App(broker=site.with_options()).running() as app:

@@ -150,7 +150,7 @@ async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site, mysql
     ],
 )
 def test_what_only_looks_like_a_commit_stays(sql):
-    assert without_commits(sql, scripts=True) is sql
+    assert without_commits(sql, allows_scripts=True) is sql
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_what_only_looks_like_a_commit_stays(sql):
     ],
 )
 def test_comments_and_backslashes_do_not_hide_a_commit(sql, kept):
-    assert without_commits(sql, scripts=True) == kept
+    assert without_commits(sql, allows_scripts=True) == kept
 
 
 @on("sqlite")

@@ -202,7 +202,7 @@ async def test_a_backlog_outlasts_two_silent_seconds_with_the_default_options(si
 
 @on("mysql")
 async def test_a_refused_search_for_abandoned_sessions_is_logged(site, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw_mysql.reaper._UNLEASED", "select 1 from mysql.user")
+    monkeypatch.setattr("streamfw_mysql.reaper._SELECT_UNLEASED", "select 1 from mysql.user")
     async with (
         site.subscriber("raw", lambda n, access: access.write(n)) as (handler, _),
         App(handler, broker=site.with_options()).running() as app,
@@ -220,7 +220,7 @@ async def test_an_unexpected_error_in_a_check_for_silence_fails_health(site, mon
     async def work(n, access):
         await access.execute("select sleep(600)" if site.name == "mysql" else "select pg_sleep(600)")
 
-    monkeypatch.setattr("streamfw_mysql.transaction.HandlerTransaction._probe", probe)
+    monkeypatch.setattr("streamfw_mysql.transaction.HandlerTransaction._abort_if_unresponsive", probe)
     monkeypatch.setattr("streamfw_postgres.sessions.pool.HandlerPool.probe", probe)
     async with (
         site.subscriber("raw", work) as (handler, _),

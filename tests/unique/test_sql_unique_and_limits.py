@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.sql.unique import sweep
+from streamfw.brokerkit.sql.unique import sweep_keys
 from streamfw.errors import Duplicate, Unavailable
 from streamfw.outcome import ACK
 from streamfw_mysql import MySqlBroker, Queue, migrate
@@ -109,12 +109,12 @@ async def test_a_key_follows_the_copies_for_the_first_groups(site):
 
 
 async def test_only_the_keys_of_finished_messages_are_removed(site, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.sql.unique._PAGE", 2)
+    monkeypatch.setattr("streamfw.brokerkit.sql.unique._SWEEP_PAGE_ROWS", 2)
     async with site.app().running() as app:
         for number, key in enumerate(("a", "b", "waits", "window", "z")):
             await app.publish_unique("q", number, key, window=3600 * (key == "window"), message_id=key)
         site.sql("delete from streamfw_message where message_id <> 'waits'")
-        await sweep(app.connection().database)
+        await sweep_keys(app.connection().database)
     assert sorted(site.sql("select message_id from streamfw_unique")) == ["waits", "window"]
 
 
@@ -154,8 +154,8 @@ async def test_a_late_success_leaves_a_row_that_was_requested_again(site, mode):
         source = await app.connection().open(Subscription("q", "g", source=Queue("q", form="rowlock")))
         await app.publish_unique("q", 1, "u")
         (delivery,) = await source.fetch(1, 1000)
-        lock = source.lock_of(delivery)
-        await lock.locking.drop()  # as if its connection had been lost
+        lock = source.claim_of(delivery)
+        await lock.transaction.discard()  # as if its connection had been lost
         assert (await app.publish_unique("q", 2, "u", if_waiting=mode)).how != "new"
         await source.settle([Settlement(delivery, ACK)])
         await source.close()
@@ -182,7 +182,7 @@ async def test_a_row_whose_transaction_broke_after_its_lease_is_not_claimed_whil
         source = await app.connection().open(Subscription("q", "g", transactional=True))
         await app.publish_many("q", [1, 2])
         (running,) = await source.fetch(1, 1000)
-        source.out.held.add(running.id)  # a transaction that has lost its lock without noticing
+        source.out.locked_ids.add(running.id)  # a transaction that has lost its lock without noticing
         running.claim = Claim(running.claim.token, 0.0)
         site.sql(f"update streamfw_message set leased_until = 1 where id = {running.id}")
         assert [one.body for one in await source.fetch(2, 1000)] == [b"2"]

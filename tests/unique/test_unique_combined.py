@@ -201,7 +201,7 @@ async def test_a_late_success_leaves_a_row_that_was_requested_again(on_postgres,
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("mode", ["keep", "replace"])
 async def test_the_last_change_is_seen_while_all_run_together(on_postgres, database, form, mode, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.unique.keys.SWEEP", 0.01)
+    monkeypatch.setattr("streamfw_postgres.unique.keys.SWEEP_INTERVAL", 0.01)
     versions, seen = [0, 0], {}
 
     def reader(group):

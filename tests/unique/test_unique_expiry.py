@@ -12,7 +12,7 @@ from streamfw.errors import Duplicate
 from streamfw.jobs import Jobs
 from streamfw.memory import MemoryBroker
 from streamfw.message import DUE, EXPIRES
-from streamfw_postgres.schema.migrations import Part, apply
+from streamfw_postgres.schema.migrations import MigrationSeries, apply
 from tests.helpers import eventually
 
 pytestmark = [
@@ -146,12 +146,12 @@ async def test_a_kept_message_has_its_own_deadline(url):
 @pytest.mark.slow
 @pytest.mark.postgres
 async def test_a_database_with_the_draft_of_migration_8_opens_and_migrates(database):
-    part = Part.read("unique")
+    part = MigrationSeries.read("unique")
     draft = replace(part.migrations[7], sql=Path(__file__).with_name("draft_of_migration_8.sql").read_text())
     sql = await database.connect()
     try:
-        await apply(sql, "streamfw", Part.read("queues"))
-        await apply(sql, "streamfw", Part("unique", (*part.migrations[:7], draft)))
+        await apply(sql, "streamfw", MigrationSeries.read("queues"))
+        await apply(sql, "streamfw", MigrationSeries("unique", (*part.migrations[:7], draft)))
         async with App(broker=database.dsn).running() as app:
             assert (await app.publish_unique("q", "old", "key")).how == "new"
             assert await apply(sql, "streamfw", part)

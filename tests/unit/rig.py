@@ -19,10 +19,10 @@ from streamfw.broker import Capabilities, Connection, Delivery, Health, Settleme
 from streamfw.codec import JsonCodec
 from streamfw.engine.assembly.calls.signature import compile_call
 from streamfw.engine.assembly.calls.wrappers import dead_letter_of
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import Plan
-from streamfw.engine.runtime.working.context import one_turn
+from streamfw.engine.runtime.state.plan import PumpPlan
+from streamfw.engine.runtime.working.context import yield_to_loop
 from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError, SettleError
 from streamfw.message import Headers, Outgoing
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
@@ -68,7 +68,7 @@ class FakeUnit(UnitOfWork):
         self.connection: list[object] = []  # what the handler wrote
 
     async def finish(self, outcome: Outcome) -> None:
-        await one_turn()
+        await yield_to_loop()
         if self.source.finish_faults:
             raise self.source.finish_faults.popleft()(self.deliveries)
         for delivery in self.deliveries:
@@ -123,7 +123,7 @@ class FakeSource(Source):
         self.fetching = True
         self.limits.append(limit)
         try:
-            await one_turn()
+            await yield_to_loop()
             while True:
                 self._arrived.clear()
                 if self.fetch_faults and (error := self.fetch_faults.popleft()) is not None:
@@ -151,7 +151,7 @@ class FakeSource(Source):
         assert settlements, "an empty group"
         self.settling = True
         try:
-            await (self.before_settle(settlements) if self.before_settle else one_turn())
+            await (self.before_settle(settlements) if self.before_settle else yield_to_loop())
             if self.settle_faults and (error := self.settle_faults.popleft()) is not None:
                 raise error
             self.settled_in.append(len(settlements))
@@ -209,7 +209,7 @@ class FakeSource(Source):
     async def reopen(self) -> None:
         assert not self.fetching, "reopened while a fetch is pending"
         self.calls.append("reopen")
-        await one_turn()
+        await yield_to_loop()
         if self.reopen_faults and (error := self.reopen_faults.popleft()) is not None:
             raise error
         if self.on_reopen is not None:
@@ -233,7 +233,7 @@ class FakeSource(Source):
     async def transaction(self, deliveries: Sequence[Delivery]) -> AsyncIterator[UnitOfWork]:
         if self.transaction_faults:
             raise self.transaction_faults.popleft()
-        await one_turn()
+        await yield_to_loop()
         yield FakeUnit(self, [d for d in deliveries if isinstance(d, FakeDelivery)])
 
     def outcomes(self, kind: type[Outcome]) -> list[int]:
@@ -251,7 +251,7 @@ class FakeConnection(Connection):
         return self.source
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        await one_turn()
+        await yield_to_loop()
         if self.publish_faults:
             raise self.publish_faults.popleft()
         self.published += messages
@@ -298,9 +298,9 @@ class Rig:
     def at_rest(self) -> None:
         """Nothing is left behind in the pump."""
         pump = self.pump
-        assert (pump.in_flight, pump.lanes.held, pump.lanes.parked) == (0, 0, 0)
-        assert (pump.lanes.table, pump.lanes.waiting, list(pump.worker_pool.ready)) == ({}, set(), [])
-        assert pump.worker_pool.running == 0
+        assert (pump.in_flight, pump.lanes.held, pump.lanes.parked_count) == (0, 0, 0)
+        assert (pump.lanes.active, pump.lanes.delayed_lanes, list(pump.worker_pool.ready)) == ({}, set(), [])
+        assert pump.worker_pool.busy_workers == 0
 
     async def drain(self, seconds: float = 5.0) -> None:
         if not self.drained:
@@ -336,7 +336,7 @@ async def pumping(
     if wrap is not None:
         call = wrap(call)
     if in_transaction:
-        call = InTransaction(call, lambda deliveries: source.transaction(deliveries), SETTLED).call
+        call = TransactionLayer(call, lambda deliveries: source.transaction(deliveries), SETTLED).call
     subscription = Subscription(
         "orders",
         ordered_by="key" if ordered else None,
@@ -347,7 +347,7 @@ async def pumping(
     async def put_aside(delivery: Delivery, outcome: DeadLetter) -> None:
         await connection.publish([dead_letter_of(delivery, outcome, "orders.dead", "default")])
 
-    plan = Plan(
+    plan = PumpPlan(
         where="handler('orders')", subscription=subscription, capabilities=source.capabilities, call=call,
         policy=policy, batch=batch, decode=compiled.decode, dead_letter=put_aside, transactional=in_transaction,
         **options,

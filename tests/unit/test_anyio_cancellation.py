@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.component import Component
 from streamfw.testing import TestApp
-from streamfw.util.cancellation import outwait
+from streamfw.util.cancellation import wait_despite_cancellation
 
 
 class Pool(Component):
@@ -83,7 +83,7 @@ async def test_a_wait_does_not_spin():
     cancellations = []
     with anyio.CancelScope() as scope:
         scope.cancel()
-        raise await outwait(asyncio.create_task(asyncio.sleep(0.02)), lambda: cancellations.append(1))
+        raise await wait_despite_cancellation(asyncio.create_task(asyncio.sleep(0.02)), lambda: cancellations.append(1))
     assert cancellations == [1]
 
 

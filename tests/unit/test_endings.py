@@ -14,8 +14,8 @@ from streamfw.errors import (
     Unavailable,
     Unsupported,
 )
-from streamfw.errors.commits import error_of_handler
-from streamfw.errors.publishes import caused
+from streamfw.errors.commits import as_handler_error
+from streamfw.errors.publishes import with_cause
 from streamfw.message import ERROR_PLACE, TRACEBACK, MessageBatch
 from streamfw.outcome import Ack, Alone, Backoff, DeadLetter, Drop, NotYet, Reject, Retry, asking, reading
 from streamfw.outcome.deciding import Options
@@ -39,7 +39,7 @@ def raised(error):
 def without_right():
     refusal = BrokerRefused("no right")
     refusal.of_rights = True
-    return caused(Rejected("no right"), refusal)
+    return with_cause(Rejected("no right"), refusal)
 
 
 def in_words(ending):
@@ -68,7 +68,7 @@ def in_words(ending):
         (without_right(), {}, {}, "Retry 2 error"),
         (without_right(), {}, {"attempts": 2}, "Retry 2 uncounted error in_outage"),
         (CodecUnavailable("away"), {CodecUnavailable: Drop}, {}, "NotBegun error"),
-        (caused(Unavailable("away"), CodecUnavailable("away")), {}, {}, "NotBegun error"),
+        (with_cause(Unavailable("away"), CodecUnavailable("away")), {}, {}, "NotBegun error"),
         (DecodeError("x"), {Exception: Reject}, {}, "DeadLetter error"),
         (DecodeError("x"), {Exception: Reject}, {"dead_letter": False}, "Reject error by_rule"),
         (DecodeError("x"), {Exception: Retry}, {"dead_letter": False}, "Drop error"),
@@ -150,7 +150,7 @@ def test_each_failure_is_told_and_the_split_of_a_batch_once():
 
 
 def test_a_policy_remembers_only_the_latest_messages(monkeypatch):
-    monkeypatch.setattr("streamfw.outcome.policy.REMEMBERED", 2)
+    monkeypatch.setattr("streamfw.outcome.policy.MAX_REMEMBERED_MESSAGES", 2)
     policy = Policy(backoff=EXACT)
     assert [policy.outcome(one, Blocked("full")).after for one in messages("1 2 1 3 1 2")] == [1, 1, 2, 1, 4, 1]
     for one in messages("1 2 3 4 5"):
@@ -183,7 +183,7 @@ def test_an_outcome_names_the_place_of_its_error_if_there_is_one():
 )
 def test_a_former_rule_for_the_error_of_a_commit_applies_with_one_warning(rules, kind, warnings, caplog):
     policy = Policy(on_error=rules)
-    error = error_of_handler(caused(BrokerRefused("no"), KeyError()), None)
+    error = as_handler_error(with_cause(BrokerRefused("no"), KeyError()), None)
     assert [type(policy.outcome(one, error)) for one in messages("1 2")] == [kind] * 2
     assert caplog.text.count("name that class") == warnings
 
@@ -199,7 +199,7 @@ def test_a_former_rule_for_the_error_of_a_commit_applies_with_one_warning(rules,
     ],
 )
 def test_results_that_do_not_fit_a_batch_of_two(result, words, is_plain):
-    assert reading.is_plain(result, 2) is is_plain
+    assert reading.is_plain_batch_result(result, 2) is is_plain
     with pytest.raises((TypeError, IndexError), match=words):
         reading.read(result, 2)
 
@@ -234,16 +234,16 @@ def test_the_result_of_a_part_is_translated_to_its_batch():
 async def test_a_success_whose_writes_were_undone_runs_again(names, result, expected):
     async def call(batch):
         again = messages("5 2")
-        asking.note_undone([*messages("1 3 4"), *again])
-        asking.note_called(again)
+        asking.record_undone([*messages("1 3 4"), *again])
+        asking.clear_undone(again)
         if isinstance(result, Ack):
             raise result
         return result
 
     asking.BATCH_CALL.set(asking.BatchCall(Options()))
     batch = MessageBatch(messages(names), [])
-    answers = asking.answers_for(batch, await asking.repeating_undone(batch, call))
-    assert [type(answer.said) for answer in answers] == expected
+    answers = asking.answers_for(batch, await asking.repeat_undone_alone(batch, call))
+    assert [type(answer.outcome_or_error) for answer in answers] == expected
 
 
 @pytest.mark.parametrize(("transactional", "undone"), [(False, ""), (True, "1 3")])
@@ -256,7 +256,9 @@ async def test_providers_note_the_successes_that_they_roll_back(transactional, u
     batch.unit = object() if transactional else None
     assert asking.keeps_writes(batch, results[0]) != transactional
     asking.BATCH_CALL.set(asking.BatchCall(Options(transactional=transactional)))
-    call = asking.noting_batch(lambda batch: asking.in_providers(nullcontext(), handle), has_middleware=False)
+    call = asking.with_batch_recorded(
+        lambda batch: asking.call_in_providers(nullcontext(), handle), has_middleware=False
+    )
     for expected in (undone, ""):
         await call(batch)
         assert names_of(asking.BATCH_CALL.get().undone.values()) == expected

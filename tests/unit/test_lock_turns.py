@@ -18,7 +18,7 @@ MESSAGE = SimpleNamespace(key="k")
 @pytest.fixture
 async def lock(monkeypatch):
     """A lock that was refused, then free while nothing claimed it, and is taken again."""
-    limiter = locks.limiter_of([NamedLimit(1, by="key", shared=True, name="locks")], None, ())
+    limiter = locks.create_limiter([NamedLimit(1, by="key", shared=True, name="locks")], None, ())
     lock = SimpleNamespace(limiter=limiter, is_free=False, grants=0)
 
     async def reserve(self, keys):
@@ -30,8 +30,8 @@ async def lock(monkeypatch):
         return lock.is_free
 
     monkeypatch.setattr(Limiter, "reserve", reserve)
-    monkeypatch.setattr(Limiter, "enter", enter)
-    monkeypatch.setattr(locks, "_PATIENCE", 6000)
+    monkeypatch.setattr(Limiter, "acquire", enter)
+    monkeypatch.setattr(locks, "_TURN_TIMEOUT", 6000)
     for _ in range(2):
         assert not await limiter.reserve(["k"]), "no turn was missed yet"
     lock.is_free = True
@@ -43,37 +43,37 @@ async def lock(monkeypatch):
 
 
 async def test_one_worker_waits_after_a_missed_turn(lock):
-    entering = asyncio.create_task(lock.limiter.enter(MESSAGE))
-    await eventually(lambda: lock.limiter.in_line)
-    assert not await lock.limiter.enter(MESSAGE)
+    entering = asyncio.create_task(lock.limiter.acquire(MESSAGE))
+    await eventually(lambda: lock.limiter.waiting_count)
+    assert not await lock.limiter.acquire(MESSAGE)
     lock.is_free = True
     assert await entering
 
 
 async def test_a_pause_ends_the_wait(lock):
-    entering = asyncio.create_task(lock.limiter.enter(MESSAGE))
-    await eventually(lambda: lock.limiter.in_line)
+    entering = asyncio.create_task(lock.limiter.acquire(MESSAGE))
+    await eventually(lambda: lock.limiter.waiting_count)
     lock.limiter.interrupt()
     assert not await entering
 
 
 async def test_a_worker_gives_up_on_a_long_handler(lock, monkeypatch):
-    monkeypatch.setattr(locks, "_PATIENCE", 0.01)
-    assert not await asyncio.wait_for(lock.limiter.enter(MESSAGE), 20)
+    monkeypatch.setattr(locks, "_TURN_TIMEOUT", 0.01)
+    assert not await asyncio.wait_for(lock.limiter.acquire(MESSAGE), 20)
     assert not await lock.limiter.reserve(["k"])
 
 
 async def test_a_holder_that_has_given_its_permit_back_leaves_the_next_turn_to_a_waiter(monkeypatch):
-    monkeypatch.setattr(reservations, "_POLL", 6000)
+    monkeypatch.setattr(reservations, "_POLL_INTERVAL", 6000)
     limit = NamedLimit(1, by="key", shared=True, name="locks")
     shared = {id(limit): reservations.SharedLimit("locks", None, MemoryRates())}
     holder, waiter = (reservations.Reservations(name, None, shared) for name in "ab")
     held, awaited = (Gate(limit, "k", stored=True) for _ in range(2))
     await holder.reserve_now([held])
-    held.begin(0)
+    held.record_start(0)
     for _ in range(2):
         await waiter.reserve_now([awaited])
-    held.end()
+    held.record_end()
     await eventually(lambda: not held.lease.permits)
     await holder.reserve_now([held])
     permits = held.lease.permits

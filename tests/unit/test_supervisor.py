@@ -39,7 +39,7 @@ async def test_an_unexpected_error_is_logged_once_and_shown_until_the_step_works
 
 
 async def test_a_step_that_never_returns_recovers_by_lasting(monkeypatch, caplog):
-    monkeypatch.setattr(supervisor, "RECOVERED", 0.01)
+    monkeypatch.setattr(supervisor, "RECOVERY_SECONDS", 0.01)
     owner = Supervisor()
     owner.repeat("listening", lambda: asyncio.Event().wait() if errors(caplog) else raising(KeyError()))
     await eventually(lambda: errors(caplog) and owner.problem() is None)

@@ -35,8 +35,8 @@ from streamfw import (
 from streamfw.asyncapi import document_of
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerRefused, BrokerUnavailable, NotRunning
-from streamfw.features.limits.crew import Crew
-from streamfw.features.limits.crew_member import CrewMember
+from streamfw.features.limits.crew import WorkerQuota
+from streamfw.features.limits.crew_member import QuotaMember
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.observe.http.activity import activity_of
@@ -306,7 +306,7 @@ async def test_a_cancelled_caller_leaves_nothing(turns):
             await asyncio.sleep(0)
         while task.cancel():  # noqa: ASYNC110
             await asyncio.sleep(0)
-        await eventually(lambda: not app.snapshot().subscribers and not app._current.pumps)
+        await eventually(lambda: not app.snapshot().subscribers and not app._current_run.pumps)
         await app.subscribe(ship, tenant="a")
 
 
@@ -396,8 +396,8 @@ async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
 
 @given(st.integers(1, 3), st.lists(st.tuples(st.sampled_from(["ask", "end", "withdraw"]), st.integers(0, 3))))
 def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
-    crew, running, line, woken = Crew(size), [], [], set()
-    members = [CrewMember(crew, lambda number=number: woken.add(number)) for number in range(4)]
+    crew, running, line, woken = WorkerQuota(size), [], [], set()
+    members = [QuotaMember(crew, lambda number=number: woken.add(number)) for number in range(4)]
 
     def due():
         return sorted(line, key=running.count)[: size - len(running)]
@@ -406,13 +406,13 @@ def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
         if step == "ask":
             line += [number] * (number not in line)
             woken.discard(number)
-            assert crew.ask(members[number]) == (number in due())
+            assert crew.request_worker(members[number]) == (number in due())
             if number in due():
-                crew.begin(members[number])
+                crew.acquire_worker(members[number])
                 line.remove(number)
                 running.append(number)
         elif step == "end" and number in running:
-            crew.end(members[number])
+            crew.release_worker(members[number])
             running.remove(number)
         elif step == "withdraw" and number in line:
             crew.withdraw(members[number])

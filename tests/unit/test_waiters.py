@@ -7,11 +7,11 @@ import pytest
 
 from streamfw.brokerkit.leases import waiters
 from streamfw.brokerkit.leases.rows import OpenRows
-from streamfw.brokerkit.leases.waiters import Entry, Waiters
+from streamfw.brokerkit.leases.waiters import LockWaiters, QueueEntry
 
 
 class Queue:
-    """A table and its locks. `locked`: rows that another transaction has locked. Only `end_of_run` takes time."""
+    """A table and its locks. `locked`: rows that another transaction has locked. Only `find_end_of_run` takes time."""
 
     def __init__(self, monkeypatch):
         self.rows = []
@@ -19,28 +19,28 @@ class Queue:
         self.locked = set()
         self.read = 0
         self.now = 0.0
-        monkeypatch.setattr(waiters, "_PAGE", 5)
+        monkeypatch.setattr(waiters, "_PAGE_ROWS", 5)
         monkeypatch.setattr(waiters, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.out = OpenRows()
-        self.waiters = Waiters(self, self, self.out)
+        self.waiters = LockWaiters(self, self, self.out)
 
     async def reserve(self, keys):
         return set(keys) - self.taken
 
     def note_front(self, keys): ...
 
-    async def entries(self, after, most):
-        page = [row for row in sorted(self.rows) if after is None or row[:2] > after][:most]
+    async def read_entries(self, after, limit):
+        page = [row for row in sorted(self.rows) if after is None or row[:2] > after][:limit]
         self.read += len(page)
         return page
 
-    async def end_of_run(self, after, keys):
+    async def find_end_of_run(self, after, keys):
         self.now += 0.1
         rest = [row for row in sorted(self.rows) if row.priority == after.priority and row.id > after.id]
         self.read += len(rest)
         return next((row.id - 1 for row in rest if row.key not in keys), rest[-1].id if rest else None)
 
-    async def claim_ids(self, ids, inline, claim):
+    async def claim_ids(self, ids, max_inline_bytes, claim):
         ids = [row_id for row_id in ids if row_id not in self.locked]
         self.rows = [row for row in self.rows if row.id not in ids]
         return ids
@@ -49,7 +49,7 @@ class Queue:
         return None
 
     async def claim(self, want):
-        return (await self.waiters.take(want, 0, None, ()))[0]
+        return (await self.waiters.claim_rows(want, 0, None, ()))[0]
 
 
 @pytest.fixture
@@ -62,7 +62,9 @@ async def test_a_claim_takes_the_first_rows_that_can_begin(queue, seed):
     chance = random.Random(seed)
     for first in range(1, 600, 6):
         for row_id in range(first, first + 6):
-            queue.rows.append(Entry(chance.choice([-1, 0, 0, 1]), row_id, chance.choice([*"aaaabbc", None]), False))
+            queue.rows.append(
+                QueueEntry(chance.choice([-1, 0, 0, 1]), row_id, chance.choice([*"aaaabbc", None]), False)
+            )
         queue.taken = set(chance.sample("abc", chance.randrange(4)))
         expected = []
         passed = set(queue.taken)
@@ -75,11 +77,11 @@ async def test_a_claim_takes_the_first_rows_that_can_begin(queue, seed):
 
 
 async def test_a_run_is_read_again_only_after_a_rest(queue):
-    queue.rows = [Entry(0, row_id, "a", False) for row_id in range(2, 2000, 2)]
+    queue.rows = [QueueEntry(0, row_id, "a", False) for row_id in range(2, 2000, 2)]
     queue.taken = {"a"}
     assert await queue.claim(5) == []
     queue.read = 0
-    queue.rows += [Entry(0, 501, None, False), Entry(0, 2001, None, False)]
+    queue.rows += [QueueEntry(0, 501, None, False), QueueEntry(0, 2001, None, False)]
     assert await queue.claim(5) == [2001]
     assert queue.read == 6
     queue.now += 3
@@ -87,7 +89,7 @@ async def test_a_run_is_read_again_only_after_a_rest(queue):
 
 
 async def test_a_locked_row_holds_back_only_its_own_key(queue):
-    queue.rows = [Entry(0, 1, "a", False), Entry(0, 2, "a", False), Entry(0, 3, "b", False)]
+    queue.rows = [QueueEntry(0, 1, "a", False), QueueEntry(0, 2, "a", False), QueueEntry(0, 3, "b", False)]
     queue.locked = {1}
     assert await queue.claim(1) == [3]
 
@@ -95,11 +97,11 @@ async def test_a_locked_row_holds_back_only_its_own_key(queue):
 @pytest.mark.parametrize(("key", "claimed"), [("a", [3]), ("", [3]), (None, [2, 3])])
 @pytest.mark.parametrize("holder", ["open row", "leased row", "permit"])
 async def test_a_row_waits_for_the_holder_of_its_key(queue, holder, key, claimed):
-    queue.rows = [Entry(0, 2, key, False), Entry(0, 3, "b", False)]
+    queue.rows = [QueueEntry(0, 2, key, False), QueueEntry(0, 3, "b", False)]
     if holder == "open row":
-        queue.out.rows[1] = Entry(0, 1, key, True)
+        queue.out.rows[1] = QueueEntry(0, 1, key, True)
     elif holder == "leased row":
-        queue.rows.append(Entry(0, 1, key, True))
+        queue.rows.append(QueueEntry(0, 1, key, True))
     else:
         queue.taken = {key}
     assert await queue.claim(5) == claimed
@@ -108,7 +110,7 @@ async def test_a_row_waits_for_the_holder_of_its_key(queue, holder, key, claimed
 async def test_a_queue_without_keys_gets_the_usual_claim(queue):
     await queue.claim(1)
     assert not queue.waiters.are_expected
-    await queue.waiters.among([Entry(0, 1, "a", True)])
+    await queue.waiters.find_waiters([QueueEntry(0, 1, "a", True)])
     assert queue.waiters.are_expected
     queue.now += 601
     assert not queue.waiters.are_expected

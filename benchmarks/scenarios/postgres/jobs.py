@@ -18,7 +18,7 @@ from benchmarks.harness import Sample, Window
 from streamfw import App
 from streamfw.message import Outgoing, new_message_id
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.consume.statements import LAST
+from streamfw_postgres.consume.statements import ABOVE_ALL_PRIORITIES
 from streamfw_postgres.queue import Form
 from streamfw_postgres.rowlock.statements import LockStatements
 
@@ -54,7 +54,7 @@ class Rows(Backlog):
     async def _lease(self, connection: asyncpg.Connection, tally: Tally) -> None:
         ids = [0]
         while tally.count < tally.rows:
-            token, ranges = secrets.randbits(62) | 1, ([0], [max(ids)], [LAST])
+            token, ranges = secrets.randbits(62) | 1, ([0], [max(ids)], [ABOVE_ALL_PRIORITIES])
             deadline = time.time() + LEASE / 2
             got = await connection.fetch(
                 SQL.claim, self._consumer, CLAIM, token, LEASE, MAX_BODY, *ranges, [], deadline
@@ -67,10 +67,12 @@ class Rows(Backlog):
         ids = [0]
         await connection.execute("begin")
         while tally.count < tally.rows:
-            got = await connection.fetch(LOCKS.claim, self._consumer, CLAIM, MAX_BODY, [0], [max(ids)], [LAST], [])
+            got = await connection.fetch(
+                LOCKS.claim, self._consumer, CLAIM, MAX_BODY, [0], [max(ids)], [ABOVE_ALL_PRIORITIES], []
+            )
             await tally.handle([row[8] for row in got])
             ids = [row[0] for row in got]
-            await connection.fetch(LOCKS.done, ids)
+            await connection.fetch(LOCKS.delete, ids)
             await connection.execute("commit and chain")
         await connection.execute("commit")
 

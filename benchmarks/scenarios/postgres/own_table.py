@@ -15,11 +15,11 @@ from benchmarks.peers.ruststream import CREATE, TABLE
 from streamfw import App, Publisher, subscriber
 from streamfw.brokerkit.own_tables.options import Form, QueueTable
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.own.catalog import read_shape
+from streamfw_postgres.own.catalog import read_table_info
 from streamfw_postgres.own.claims import ClaimSql
-from streamfw_postgres.own.endings import EndSql
+from streamfw_postgres.own.endings import SettleSql
 from streamfw_postgres.own.sql import TableSql
-from streamfw_postgres.sessions.settings import PLANS, open_session
+from streamfw_postgres.sessions.settings import PLANNER_SETTINGS, initialize_session
 
 REPLIES = QueueTable("reply", id="id", payload="payload")
 _CREATE = (
@@ -53,9 +53,11 @@ class OwnTable(Backlog):
     async def loop(self, tally: Tally) -> None:
         connection = await asyncpg.connect(self.dsn)
         try:
-            await open_session(connection, {**PLANS, "plan_cache_mode": "force_custom_plan"})
-            sql = TableSql(self.source, await read_shape(lambda sql, values: connection.fetchval(sql, *values), TABLE))
-            claim, finish = ClaimSql(sql, {"payload": "bytea"}).leased(), EndSql(sql, None).finish
+            await initialize_session(connection, {**PLANNER_SETTINGS, "plan_cache_mode": "force_custom_plan"})
+            sql = TableSql(
+                self.source, await read_table_info(lambda sql, values: connection.fetchval(sql, *values), TABLE)
+            )
+            claim, finish = ClaimSql(sql, {"payload": "bytea"}).claim_by_lease(), SettleSql(sql, None).finish_sql
             with tally.window:
                 while tally.count < tally.rows:
                     values = CLAIM, MAX_BODY, secrets.randbits(62) | 1, LEASE, None

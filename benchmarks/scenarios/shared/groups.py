@@ -17,7 +17,7 @@ from benchmarks.harness.loops import run
 from streamfw import App, Outgoing, Shared, subscriber
 from streamfw.broker import Connection
 from streamfw.contracts.store.journals import JournalStore
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 from streamfw.message import new_message_id
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
@@ -39,7 +39,7 @@ class Group:
 async def _warm(store: PostgresConnection) -> None:
     """Connect, and let the server compile its functions."""
     log = await store.open_log(Log(uuid4().hex))
-    reader = await Reader.open(log, JournalStore.of(store), "warm")
+    reader = await SharedReader.open(log, JournalStore.of(store), "warm")
     for _ in range(6):
         await send(store, log.name, [1])
         await reader.receive(1, 600)

@@ -1,6 +1,6 @@
-"""Rules for queues in tables: leases, renewal and suspects. A back end supplies the statements, as a `Table`.
+"""Rules for queues in tables: leases, renewal and suspects. A back end supplies the statements, as a `TableStatements`.
 
 The rules are the fetch loop (`TableSource`), the claims and the rows that may have crashed a process (`Claims`),
-settlement (`Outcomes`), renewal, the return of waiting retries to the table (`PutBack`), and which replica answers
-wake-ups (`Candidate`).
+settlement (`OutcomeWriter`), renewal, the release of waiting retries to the table (`RequeueBuffer`), and the election
+of the replica that reacts to wake-ups (`Candidate`).
 """

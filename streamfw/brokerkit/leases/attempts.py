@@ -1,36 +1,37 @@
-"""Stores the attempts of messages that are retried in the process, so that a successor goes on counting."""
+"""Stores the attempts of messages that are retried in the process, so the count survives a crash."""
 
 from __future__ import annotations
 
 from typing import Generic
 
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
 
 from .rows import LeaseTable, Row, RowId
 
 
-class Attempts(Generic[Row]):
-    """The attempts that are not stored yet. Whatever is noted while a statement runs goes into the next one."""
+class AttemptWriter(Generic[Row]):
+    """Writes attempt counts in the background. Those recorded while a statement runs go into the next one."""
 
     def __init__(self, table: LeaseTable[Row], tasks: Supervisor) -> None:
         self._tasks = tasks.child()
         self._table = table
         self._trouble = Trouble(table.log, "storing the attempts of retried messages")
-        self._noted: dict[RowId, Row] = {}
+        self._unstored: dict[RowId, Row] = {}
 
-    def note(self, delivery: Row) -> None:
+    def record(self, delivery: Row) -> None:
         """Store `delivery.attempt` soon."""
-        self._noted[delivery.id] = delivery
-        self._tasks.repeat("storing attempts", self._write)
+        self._unstored[delivery.id] = delivery
+        self._tasks.repeat("storing attempts", self._store_pending)
 
-    async def _write(self) -> Pause:
-        while self._noted:
-            some = list(self._noted.values())
-            self._noted = {}
+    async def _store_pending(self) -> StepResult:
+        """Store the recorded attempts until none is left. Those of a failed statement are not tried again."""
+        while self._unstored:
+            rows = list(self._unstored.values())
+            self._unstored = {}
             try:
-                await self._table.store_attempts(some)
+                await self._table.store_attempts(rows)
             except BrokerError as error:
                 self._trouble.failed(error)
                 break
@@ -38,5 +39,5 @@ class Attempts(Generic[Row]):
         return DONE
 
     async def close(self) -> None:
-        """Finish writing."""
+        """Wait until the recorded attempts are written."""
         await self._tasks.wait()

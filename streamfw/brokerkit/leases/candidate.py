@@ -1,15 +1,16 @@
-"""One process in a leader election, which makes a message cost the same however many replicas wait for it.
+"""One process's part in a leader election, which makes a message cost the same however many replicas wait for it.
 
-Theory of operation
-    The back end elects a *leader* among the processes with the same subscriptions. While there is one, the others
-    *stand by*: they answer no wake-ups, and only their polls find what the leader has left. Without one, all answer.
+A *wake-up* is a notification that a queue has new messages. If every replica reacted to it, each would send a claim.
 
-    A process watches itself while it has messages. For `CALM` seconds it cannot lead if
+The back end elects a *leader* among the processes with the same subscriptions. While there is one, the others *stand
+by*: they ignore wake-ups, and only their polls find what the leader has left. Without one, all react.
 
-    - its handlers fail. It stands by, so that the others get the messages.
-    - it is *strained*: a subscriber has no idle worker, or handlers compute. It answers wake-ups beside the leader.
+A process samples its own load while it has messages. For `COOLDOWN_SECONDS` seconds it cannot lead if
 
-    So handlers that strain every process leave no leader. The election is only a hint, and two leaders just cost more.
+- its handlers fail. It stands by, so that the others get the messages.
+- it is *overloaded*: a subscriber has no idle worker, or handlers compute. It reacts to wake-ups beside the leader.
+
+So handlers that overload every process leave no leader. The election is only a hint, and two leaders just cost more.
 """
 
 from __future__ import annotations
@@ -22,138 +23,153 @@ from typing import Protocol
 
 from streamfw.broker import Subscription
 
-# Seconds after a trouble, and after the last change of the subscriptions.
-CALM = 5.0
-JOINS_AFTER = 1.0
-# Seconds between two looks at the subscribers that have messages.
-SAMPLE = 0.015
-_SAMPLE_IF_STRAINED = 0.1
-# Samples with the same messages that strain. It takes more of them while the process only waits for the server,
-# because the claims of further processes would slow that down even more.
-_SAMPLES = 3
-_SERVER_SAMPLES = 21
-COMPUTING = 0.1  # seconds in a row that strain, if the process uses most of a core or its timers are late
+# How long a process cannot lead after failures or an overload.
+COOLDOWN_SECONDS = 5.0
+JOIN_DELAY_SECONDS = 1.0  # after the last change of the subscriptions
+# The time between two samples of the subscribers that have messages.
+SAMPLE_SECONDS = 0.015
+_OVERLOADED_SAMPLE_SECONDS = 0.1
+# So many samples that find a source busy with the same messages mean an overload. It takes more of them while the
+# process only waits for the server, because the claims of further processes would slow that down even more.
+_OVERLOAD_SAMPLES = 3
+_SLOW_SERVER_SAMPLES = 21
+# A process is overloaded if it uses most of a core, or its timers are late, for this long in a row.
+MAX_COMPUTING_SECONDS = 0.1
 
 
-class Member(Protocol):
+class ElectedSource(Protocol):
     """A source whose messages any process may claim."""
 
     subscription: Subscription
     candidate: Candidate | None
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Look for messages."""
+        """Scan the table for messages."""
 
-    def occupied(self) -> float | None:
-        """Return None if it could begin a message now. Otherwise the time of its last claim, or -1 for a backlog."""
+    def busy_since(self) -> float | None:
+        """Return None if it could start a message now. Otherwise the time of its last claim, or -1 for a backlog."""
 
-    def has_room(self) -> bool:
-        """Return whether a claimed message would begin at once."""
+    def has_capacity(self) -> bool:
+        """Return whether a claimed message would start at once."""
 
     def has_messages(self) -> bool:
         """Return whether it has claimed messages that are not settled."""
 
     def keeps_failing(self) -> bool:
-        """See `Failures.are_many`."""
+        """Return whether more than a fifth of its latest messages have failed. See `FailureRate.is_high`."""
 
 
 class Candidate:
-    """One connection's candidacy. `changed` is set when the back end has to look at it. Times are monotonic."""
+    """One connection's candidacy. `changed` is set when the back end has to run the election again.
+
+    All times are monotonic.
+    """
 
     def __init__(self) -> None:
-        self.members: dict[Member, str] = {}  # with what each reads
+        self.sources: dict[ElectedSource, str] = {}  # each with a text that identifies the rows that it reads
         self.changed = asyncio.Event()
-        self.stands_by = False
-        self.has_others = False
-        self.joins_at = 0.0
-        self.fit_at = 0.0
-        self._strained_until = 0.0
-        self._computing = 0.0
-        self._watched: dict[Member, tuple[float | None, int]] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self.is_standby = False  # another process leads, so wake-ups are ignored
+        self.has_others = False  # further processes have the same subscriptions
+        self.joins_at = 0.0  # when this process takes part in the election again
+        self.eligible_at = 0.0  # when this process may lead again
+        self._overloaded_until = 0.0
+        self._computing_seconds = 0.0  # how long the process has been computing in a row
+        # The sources of the next sample, each with its last `busy_since` and its overload score.
+        self._sampled: dict[ElectedSource, tuple[float | None, int]] = {}
+        self._timer: asyncio.TimerHandle | None = None  # of the next sample
 
     @property
     def name(self) -> int:
         """62 bits that are the same in all processes with these subscriptions. Earlier releases compute them alike."""
-        return int.from_bytes(hashlib.sha256(f"turns {sorted(self.members.values())}".encode()).digest()[:8]) >> 2
+        return int.from_bytes(hashlib.sha256(f"turns {sorted(self.sources.values())}".encode()).digest()[:8]) >> 2
 
     @property
-    def asleep(self) -> Collection[Member]:
-        """The sources that wake-ups from other processes must pass over."""
-        return self.members if self.stands_by else ()
+    def standby_sources(self) -> Collection[ElectedSource]:
+        """The sources that wake-ups from other processes must skip."""
+        return self.sources if self.is_standby else ()
 
-    def add(self, member: Member, where: str) -> None:
-        """Add a source. `where` tells apart equal subscriptions that read different rows."""
-        one = member.subscription
-        self.members[member] = repr((where, one.name, one.group, one.source))
-        member.candidate = self
-        self.leave()
+    def add(self, source: ElectedSource, scope: str) -> None:
+        """Add a source. `scope` distinguishes equal subscriptions that read different rows."""
+        subscription = source.subscription
+        self.sources[source] = repr((scope, subscription.name, subscription.group, subscription.source))
+        source.candidate = self
+        self.leave_election()
 
-    def discard(self, member: Member) -> None:
+    def discard(self, source: ElectedSource) -> None:
         """Remove a source."""
-        if self.members.pop(member, None):
-            self.leave()
+        if self.sources.pop(source, None):
+            self.leave_election()
 
-    def leave(self) -> None:
-        """Leave the election: answer wake-ups from now on, and join again after `JOINS_AFTER` seconds."""
-        self.joins_at = time.monotonic() + JOINS_AFTER
-        self.seen(another_leads=False, has_others=False)
+    def leave_election(self) -> None:
+        """Leave the election: react to wake-ups from now on, and join again after `JOIN_DELAY_SECONDS` seconds."""
+        self.joins_at = time.monotonic() + JOIN_DELAY_SECONDS
+        self.record_election(another_leads=False, has_others=False)
         self.changed.set()
 
-    def seen(self, another_leads: bool, has_others: bool) -> None:
-        """Note what the back end has found."""
-        asleep = self.asleep
+    def record_election(self, another_leads: bool, has_others: bool) -> None:
+        """Enter or leave standby after an election. `has_others`: further processes have the same subscriptions."""
+        were_standby = self.standby_sources
         had_others = self.has_others
         self.has_others = has_others
-        self.stands_by = another_leads and time.monotonic() >= max(self._strained_until, self.joins_at)
-        for member in asleep if not self.stands_by else ():
-            member.wake(rescan=True)
-        for member in self.members if not had_others else ():
-            self.watch(member)
+        self.is_standby = another_leads and time.monotonic() >= max(self._overloaded_until, self.joins_at)
+        for source in were_standby if not self.is_standby else ():
+            source.wake(rescan=True)  # It has ignored wake-ups, so its rows may be anywhere in the queue.
+        for source in self.sources if not had_others else ():
+            self.start_sampling(source)
 
-    def watch(self, member: Member) -> None:
-        """Note that a source may have got messages."""
+    def start_sampling(self, source: ElectedSource) -> None:
+        """Include a source in the next sample, because it may have got messages. A lone process takes no samples."""
         if self.has_others:
-            self._watched.setdefault(member, (None, 0))
+            self._sampled.setdefault(source, (None, 0))
             if self._timer is None:
                 now = time.monotonic()
-                pause = _SAMPLE_IF_STRAINED if now < self._strained_until else SAMPLE
-                cpu = time.process_time()
-                self._timer = asyncio.get_running_loop().call_later(pause, self._sample, now, pause, cpu)
+                interval = _OVERLOADED_SAMPLE_SECONDS if now < self._overloaded_until else SAMPLE_SECONDS
+                cpu_at_start = time.process_time()
+                self._timer = asyncio.get_running_loop().call_later(interval, self._sample, now, interval, cpu_at_start)
 
-    def _sample(self, began: float, pause: float, cpu: float) -> None:
-        watched = self._watched
-        self._watched = {}
+    def _sample(self, started_at: float, interval: float, cpu_at_start: float) -> None:
+        """Check whether the process or one of its sources is overloaded. The times are those of the timer's start."""
+        sampled = self._sampled
+        self._sampled = {}
         self._timer = None
-        seconds = time.monotonic() - began
-        computes = seconds > pause + 2 * SAMPLE or time.process_time() - cpu > 0.6 * seconds
-        self._computing = self._computing + seconds if computes else 0.0
-        if self._computing >= COMPUTING:
-            self._give_way(strained=True)
-        for member, (before, times) in watched.items():
-            if member in self.members:
-                self._look_at(member, before, times)
+        elapsed = time.monotonic() - started_at
+        # The timer is late, or the process has used more than 60% of a core.
+        is_computing = elapsed > interval + 2 * SAMPLE_SECONDS or time.process_time() - cpu_at_start > 0.6 * elapsed
+        self._computing_seconds = self._computing_seconds + elapsed if is_computing else 0.0
+        if self._computing_seconds >= MAX_COMPUTING_SECONDS:
+            self._step_down(overloaded=True)
+        for source, (was_busy_since, score) in sampled.items():
+            if source in self.sources:
+                self._sample_source(source, was_busy_since, score)
         if self._timer is None:
-            self._computing = 0.0
+            self._computing_seconds = 0.0
 
-    def _look_at(self, member: Member, before: float | None, times: int) -> None:
-        if member.keeps_failing():
-            self._give_way(strained=False)
-        if (now := member.occupied()) is not None:
-            times = (times if now == before else 0) + (1 if member.has_room() else _SERVER_SAMPLES // _SAMPLES)
-            self._watched[member] = now, times
-            if times >= _SERVER_SAMPLES:
-                if now >= 0 and time.monotonic() >= self._strained_until:
-                    member.subscription.pump.give_back_unbegun()
-                self._give_way(strained=True)
-        if now is not None or member.has_messages():
-            self.watch(member)
+    def _sample_source(self, source: ElectedSource, was_busy_since: float | None, score: int) -> None:
+        """Step down if the source keeps failing or stays busy, and sample it again while it has messages.
 
-    def _give_way(self, strained: bool) -> None:
+        `score` grows while the source is busy with the same messages: by 1 if it only waits for the server, and faster
+        if its workers are taken. At `_SLOW_SERVER_SAMPLES` the process is overloaded.
+        """
+        if source.keeps_failing():
+            self._step_down(overloaded=False)
+        if (busy_since := source.busy_since()) is not None:
+            score = (score if busy_since == was_busy_since else 0) + (
+                1 if source.has_capacity() else _SLOW_SERVER_SAMPLES // _OVERLOAD_SAMPLES
+            )
+            self._sampled[source] = busy_since, score
+            if score >= _SLOW_SERVER_SAMPLES:
+                if busy_since >= 0 and time.monotonic() >= self._overloaded_until:
+                    source.subscription.pump.give_back_unbegun()
+                self._step_down(overloaded=True)
+        if busy_since is not None or source.has_messages():
+            self.start_sampling(source)
+
+    def _step_down(self, overloaded: bool) -> None:
+        """Give up leading for `COOLDOWN_SECONDS` seconds. An overloaded process also leaves standby."""
         now = time.monotonic()
-        if now >= self.fit_at or (strained and self.stands_by):
+        if now >= self.eligible_at or (overloaded and self.is_standby):
             self.changed.set()
-        self.fit_at = now + CALM
-        if strained:
-            self._strained_until = self.fit_at
-            self.seen(another_leads=False, has_others=self.has_others)
+        self.eligible_at = now + COOLDOWN_SECONDS
+        if overloaded:
+            self._overloaded_until = self.eligible_at
+            self.record_election(another_leads=False, has_others=self.has_others)

@@ -1,4 +1,9 @@
-"""Claims rows within a budget of bytes, and separates the few that need special care."""
+"""Claims rows within a budget of bytes, and separates the few that need special care.
+
+`TableSource` calls `Claims.claim` for each fetch. Special care goes to bodies that are too large to come with the
+claim, rows that wait for a lock (*waiters*), rows that may have crashed a process (*suspects*), and claims whose reply
+was lost.
+"""
 
 from __future__ import annotations
 
@@ -10,273 +15,293 @@ from typing import Generic, cast
 import msgspec
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, is_condemned, names
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop
 
-from .outcomes import Outcomes
+from .outcomes import OutcomeWriter
 from .rows import Claim, OpenRows, Row, RowId, new_token
-from .suspects import leading
-from .table import Table
-from .unanswered import FindsUnseen, Unanswered
-from .waiters import Waiters
+from .suspects import count_deliverable
+from .table import TableStatements
+from .unanswered import FindsUnseen, InDoubtClaims
+from .waiters import LockWaiters
 
-_UNSEEN = 64 * 1024
+_INITIAL_BODY_BYTES = 64 * 1024  # the assumed size of a body until one has been seen
 
 
 class Claimed(msgspec.Struct, Generic[Row]):
-    """The result of a claim: deliveries, or suspects that have to be alone with their highest count of recoveries.
-    `some`: whether there were any rows. `last`: these were all that it could find."""
+    """The result of a claim: either `deliveries`, or `suspects` that have to run alone.
+
+    - `recovered`: the highest count of recoveries among the suspects.
+    - `found_rows`: there were rows, even if none is returned, or there may be more.
+    - `is_last`: these were all the rows that the claim could find.
+    """
 
     deliveries: list[Row]
     suspects: list[Row] = []
     recovered: int = 0
-    some: bool = True
-    last: bool = False
+    found_rows: bool = True
+    is_last: bool = False
 
 
 class Claims(ABC, Generic[Row]):
-    """Claims rows for one source, one claim at a time. A back end implements `_take`."""
+    """Claims rows for one source, one claim at a time. A back end implements `_claim_rows`."""
 
     def __init__(
         self,
-        table: Table[Row],
-        out: OpenRows[Row],
-        outcomes: Outcomes[Row],
+        table: TableStatements[Row],
+        in_flight: OpenRows[Row],
+        outcomes: OutcomeWriter[Row],
         subscription: Subscription,
         lease: float,
         max_body: int,
     ) -> None:
         self._table = table
-        self._out = out
+        self._in_flight = in_flight
         self._outcomes = outcomes
         self._subscription = subscription
         self._name = subscription.name
-        self._attempts = subscription.attempts
-        self._lease = lease
-        self.max_body = max_body
-        self.spared: Callable[[], Mapping[RowId, str | None]] = dict
-        """Returns the ids of rows that a claim must leave alone, each with its key if that has to wait too."""
-        self.returned: Callable[[], None] = lambda: None
-        """Called when rows were given back between two claims."""
-        self.slow: Callable[[float], None] = lambda sent: None
+        self._max_attempts = subscription.attempts
+        self._lease = lease  # seconds
+        self.max_body = max_body  # bytes
+        self.rows_to_skip: Callable[[], Mapping[RowId, str | None]] = dict
+        """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
+        self.on_released: Callable[[], None] = lambda: None
+        """Called when rows were released between two claims."""
+        self.on_slow_claim: Callable[[float], None] = lambda sent_at: None
         """Called after a claim that has taken more than half its lease, with the time when it was sent."""
-        self.unanswered = Unanswered(self._after_lost_answer, lease, table.log)
-        self.waiters: Waiters[Row] | None = None
+        self.in_doubt = InDoubtClaims(self._recover_in_doubt_claim, lease, table.log)  # the claims whose reply was lost
+        self.waiters: LockWaiters[Row] | None = None
         """Set by a source that leaves the waiters of locks in its table."""
         self.abandoned: list[Row] = []
-        """Rows that no handler has seen, and that the source has to give back before its next claim."""
+        """Rows that no handler has seen, and that the source has to release before its next claim."""
         # Four times the average body, so that few bodies exceed their share of the budget.
-        self._typical = float(_UNSEEN)
-        self._workers = subscription.workers * (subscription.batch or 1)
+        self._body_estimate = float(_INITIAL_BODY_BYTES)
+        # How many rows the workers can handle at once.
+        self._worker_capacity = subscription.workers * (subscription.batch or 1)
         # Some rows may have killed their process. Then only rows are claimed that can be started at once.
-        self.cautious = False
+        self.in_crash_recovery = False
 
     @property
-    def full(self) -> bool:
-        """Whether nothing may be claimed now, because of suspicious rows."""
-        return self.cautious and self._idle_workers <= 0
+    def is_full(self) -> bool:
+        """Whether nothing may be claimed now, because all workers are taken during a crash recovery."""
+        return self.in_crash_recovery and self._idle_capacity <= 0
 
     @property
-    def _idle_workers(self) -> int:
-        """Rows that wait for a retry, or behind one, need no worker."""
-        return self._workers - len(self._out.rows) + self._subscription.pump.held[0]
+    def _idle_capacity(self) -> int:
+        """How many more rows the workers could start now. Rows that wait for a retry, or behind one, need no worker."""
+        return self._worker_capacity - len(self._in_flight.rows) + self._subscription.pump.held[0]
 
     @property
-    def has_open_rows(self) -> bool:
+    def has_rows_in_flight(self) -> bool:
         """True while claimed rows are not settled."""
-        return bool(self._out.rows)
+        return bool(self._in_flight.rows)
 
     @property
     def expects_waiters(self) -> bool:
-        """Whether the next claim looks for locks first."""
+        """Whether the next claim checks for locks first."""
         return self.waiters is not None and self.waiters.are_expected
 
     @abstractmethod
-    async def _take(self, want: int, inline: int, claim: Claim) -> tuple[list[Row], bool]:
-        """Claim up to `want` rows. A body of more than `inline` bytes may be None. Return the rows in their order, and
-        whether there may be more even if these are none."""
+    async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[Row], bool]:
+        """Claim up to `limit` rows.
 
-    async def _usable(self, batch: list[Row]) -> list[Row]:
-        """Return the claimed rows that may be delivered, after ending the others."""
+        A body of more than `max_inline_bytes` bytes may be None. Return the rows in their order, and whether there may
+        be more even if these are none.
+        """
+
+    async def _filter_deliverable(self, batch: list[Row]) -> list[Row]:
+        """Return the claimed rows that may be delivered, after settling the others."""
         return batch
 
     async def claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
-        """Claim once. All returned rows are registered as open. Others are given back."""
-        if self.unanswered.due:
-            async with self.unanswered.turn:
-                await self.unanswered.look()
-                claimed = await self._claimed(limit, max_bytes)
+        """Claim once. All returned rows are registered as in flight. Other claimed rows are released."""
+        if self.in_doubt.search_at:
+            async with self.in_doubt.lock:
+                await self.in_doubt.search()
+                claimed = await self._claim_and_sort(limit, max_bytes)
         else:
-            claimed = await self._claimed(limit, max_bytes)
-        found = [*claimed.deliveries, *claimed.suspects]
-        if found and time.monotonic() >= found[0].claim.until:
+            claimed = await self._claim_and_sort(limit, max_bytes)
+        rows = [*claimed.deliveries, *claimed.suspects]
+        if rows and time.monotonic() >= rows[0].claim.until:
             text = "%r: a claim took longer than its lease of %g s: its %d messages are given back, none was begun"
-            self._table.log.warning(text, self._name, self._lease, len(found))
-            await self.give_back_or_abandon(found)
+            self._table.log.warning(text, self._name, self._lease, len(rows))
+            await self.release_or_abandon(rows)
             return Claimed([])
         return claimed
 
-    async def _claimed(self, limit: int, max_bytes: int) -> Claimed[Row]:
-        want, inline = self.budget(limit, max_bytes)
+    async def _claim_and_sort(self, limit: int, max_bytes: int) -> Claimed[Row]:
+        """Run one claim, read the missing bodies, and sort out waiters and suspects. An error abandons the rows."""
+        row_limit, max_inline_bytes = self.budget(limit, max_bytes)
         claim = Claim(new_token(), time.monotonic() + self._lease)
         waiters = self.waiters if self.expects_waiters else None
         try:
             if waiters is None:
-                taken, more = await self._take(want, inline, claim)
+                taken, may_have_more = await self._claim_rows(row_limit, max_inline_bytes, claim)
             else:
-                taken, more = await waiters.take(want, inline, claim, self.spared())
+                taken, may_have_more = await waiters.claim_rows(row_limit, max_inline_bytes, claim, self.rows_to_skip())
         except BrokerError as error:
-            if self._table.failure(error) == "cut":
-                self.unanswered.note(claim)
+            if self._table.classify_error(error) == "cut":
+                self.in_doubt.record(claim)
             raise
         if claim.until - time.monotonic() < self._lease / 2:
-            self.slow(claim.until - self._lease)
-            more = True
+            self.on_slow_claim(claim.until - self._lease)
+            may_have_more = True
         if not taken:
-            self.cautious = False
-            return Claimed([], some=more)
-        self._out.add(taken)
+            self.in_crash_recovery = False
+            return Claimed([], found_rows=may_have_more)
+        self._in_flight.add(taken)
         try:
-            batch = await self._usable(taken)
+            batch = await self._filter_deliverable(taken)
             if waiters is None:
                 batch = await self._without_waiters(batch)
             if not batch:
                 return Claimed([])
-            if None in [d.body for d in batch]:
-                batch = await self._within(batch, max_bytes)
+            if None in [row.body for row in batch]:
+                batch = await self._read_large_bodies(batch, max_bytes)
             else:
-                self.learn(batch)
-            if any([d.recovered for d in batch]):  # noqa: C419 - a generator would cost a call per row
-                return await self._with_care(batch)
+                self.update_body_estimate(batch)
+            if any([row.recovered for row in batch]):  # noqa: C419 - a generator would cost a call per row
+                return await self._sort_out_suspects(batch)
         except BaseException:
             self.abandon(taken)
             raise
-        self.cautious = False
-        return Claimed(batch, last=not more and len(batch) == len(taken) < want)
+        self.in_crash_recovery = False
+        return Claimed(batch, is_last=not may_have_more and len(batch) == len(taken) < row_limit)
 
     async def _without_waiters(self, batch: list[Row]) -> list[Row]:
-        if self.waiters is None or not (waiting := await self.waiters.among(batch)):
+        """Release the rows that have to wait for a lock, and return the others."""
+        if self.waiters is None or not (waiting := await self.waiters.find_waiters(batch)):
             return batch
-        await self.give_back(waiting)
-        ids = {row.id for row in waiting}
-        return [row for row in batch if row.id not in ids]
+        await self.release(waiting)
+        waiting_ids = {row.id for row in waiting}
+        return [row for row in batch if row.id not in waiting_ids]
 
     def abandon(self, rows: list[Row]) -> None:
         """Stop renewing rows that no handler has seen, and add them to `abandoned`."""
-        known = set(map(id, self.abandoned))
-        rows = [row for row in rows if row.lost or self._out.rows.get(row.id) is row]
-        self.abandoned += [row for row in rows if id(row) not in known]
-        self._out.lose(rows)
+        already_abandoned = set(map(id, self.abandoned))
+        rows = [row for row in rows if row.lost or self._in_flight.rows.get(row.id) is row]
+        self.abandoned += [row for row in rows if id(row) not in already_abandoned]
+        self._in_flight.lose(rows)
 
-    async def give_back_or_abandon(self, rows: list[Row]) -> None:
-        """Like `give_back`. After an error, the rows are abandoned."""
+    async def release_or_abandon(self, rows: list[Row]) -> None:
+        """Like `release`. After an error, the rows are abandoned."""
         try:
-            await self.give_back(rows)
+            await self.release(rows)
         except BrokerError:
             self.abandon(rows)
             raise
 
-    async def _after_lost_answer(self, claim: Claim) -> bool:
-        if count := await self._give_back_unseen(claim):
+    async def _recover_in_doubt_claim(self, claim: Claim) -> bool:
+        """Release the rows of a claim whose reply was lost, and log it. Return whether there were any."""
+        if count := await self._release_unseen(claim):
             text = "%r: the answer to a claim was lost: its %d messages are given back, none was begun"
             self._table.log.warning(text, self._name, count)
-            self.returned()
+            self.on_released()
         return bool(count)
 
-    async def _give_back_unseen(self, claim: Claim) -> int:
-        """Give back the rows of a claim whose answer was lost, and return their number."""
+    async def _release_unseen(self, claim: Claim) -> int:
+        """Release the rows of a claim whose reply was lost, and return their number."""
         if not isinstance(self._table, FindsUnseen):  # its claims have ended with their connection
             return 0
-        found = await cast("FindsUnseen[Row]", self._table).unseen(claim)
-        if rows := [row for row in found if row.id not in self._out.rows]:
-            await self._outcomes.give_back(rows)
+        claimed = await cast("FindsUnseen[Row]", self._table).find_unseen(claim)
+        if rows := [row for row in claimed if row.id not in self._in_flight.rows]:
+            await self._outcomes.release(rows)
         return len(rows)
 
     def budget(self, limit: int, max_bytes: int) -> tuple[int, int]:
         """Return how many rows to claim, and the largest body to read with them, in bytes."""
-        want = min(limit, max(1, int(max_bytes // self._typical)))
-        if self.cautious:
-            want = max(1, min(want, self._idle_workers))
-        return want, min(self.max_body, max(max_bytes // want, 1))
+        row_limit = min(limit, max(1, int(max_bytes // self._body_estimate)))
+        if self.in_crash_recovery:
+            row_limit = max(1, min(row_limit, self._idle_capacity))
+        return row_limit, min(self.max_body, max(max_bytes // row_limit, 1))
 
-    def learn(self, batch: list[Row]) -> None:
-        """Update the average size of a body."""
-        average = sum([len(d.body) for d in batch]) / len(batch)
-        self._typical = max(256.0, 0.75 * self._typical + average)
+    def update_body_estimate(self, batch: list[Row]) -> None:
+        """Update the moving average of the size of a body. It converges to four times the true average."""
+        average = sum([len(row.body) for row in batch]) / len(batch)
+        self._body_estimate = max(256.0, 0.75 * self._body_estimate + average)
 
-    async def _within(self, batch: list[Row], max_bytes: int) -> list[Row]:
-        """Read bodies that were too large for the claim, within the budget. Give the other rows back, and dead-letter
-        those above `max_body`."""
-        sizes = await self._table.sizes([d for d in batch if d.body is None])
-        batch = await self._without_giants(batch, sizes)
-        fits = self._count_fitting(batch, sizes, max_bytes)
-        if rest := batch[fits:]:
-            await self.give_back(rest)
-        return await self._with_bodies(batch[:fits])
+    async def _read_large_bodies(self, batch: list[Row], max_bytes: int) -> list[Row]:
+        """Read bodies that were too large for the claim, within the budget.
 
-    async def _without_giants(self, batch: list[Row], sizes: Mapping[RowId, int]) -> list[Row]:
+        Release the other rows, and dead-letter those above `max_body`.
+        """
+        sizes = await self._table.read_body_sizes([row for row in batch if row.body is None])
+        batch = await self._dead_letter_oversized(batch, sizes)
+        fitting_count = self._count_fitting(batch, sizes, max_bytes)
+        if excess := batch[fitting_count:]:
+            await self.release(excess)
+        return await self._read_missing_bodies(batch[:fitting_count])
+
+    async def _dead_letter_oversized(self, batch: list[Row], sizes: Mapping[RowId, int]) -> list[Row]:
         """Dead-letter the rows above `max_body`, and return the others."""
-        giants = [d for d in batch if d.body is None and sizes.get(d.id, 0) > self.max_body]
-        if not giants:
+        oversized = [row for row in batch if row.body is None and sizes.get(row.id, 0) > self.max_body]
+        if not oversized:
             return batch
-        await self._put_aside(giants, f"its body is larger than max_body={self.max_body}", "TooLarge")
-        return [d for d in batch if d.body is not None or sizes.get(d.id, 0) <= self.max_body]
+        await self._dead_letter_unhandled(oversized, f"its body is larger than max_body={self.max_body}", "TooLarge")
+        return [row for row in batch if row.body is not None or sizes.get(row.id, 0) <= self.max_body]
 
     def _count_fitting(self, batch: list[Row], sizes: Mapping[RowId, int], max_bytes: int) -> int:
-        """Return how many rows fit into `max_bytes`, and learn from their sizes. The first row always fits, and a small
-        one must not overtake a large one."""
+        """Return how many rows fit into `max_bytes`, and update the estimate of a body's size.
+
+        The first row always fits, and a small one must not overtake a large one.
+        """
         total = 0
-        for place, row in enumerate(batch):
+        for index, row in enumerate(batch):
             length = sizes.get(row.id, 0) if row.body is None else len(row.body)
-            self._typical = max(self._typical, float(length))
+            self._body_estimate = max(self._body_estimate, float(length))
             total += length
-            if place and total > max_bytes:
-                return place
+            if index and total > max_bytes:
+                return index
         return len(batch)
 
-    async def _with_bodies(self, batch: list[Row]) -> list[Row]:
-        """Read the bodies that the claim has left out. Return the rows that are still ours."""
-        missing = [d for d in batch if d.body is None]
-        bodies = await self._table.bodies(missing) if missing else {}
-        for d in missing:
-            d.body = bodies.get(d.id)
+    async def _read_missing_bodies(self, batch: list[Row]) -> list[Row]:
+        """Read the bodies that the claim has left out. Return the rows that this process still owns."""
+        missing = [row for row in batch if row.body is None]
+        bodies = await self._table.read_bodies(missing) if missing else {}
+        for row in missing:
+            row.body = bodies.get(row.id)
         # Lost between two statements, before any handler has seen them.
-        if gone := self._out.lose([d for d in missing if d.body is None]):
-            self.abandon(gone)
-        return [d for d in batch if d.body is not None]
+        if lost := self._in_flight.lose([row for row in missing if row.body is None]):
+            self.abandon(lost)
+        return [row for row in batch if row.body is not None]
 
-    async def _with_care(self, batch: list[Row]) -> Claimed[Row]:
-        """Sort out suspicious rows. Rows that have died alone become dead letters. Rows before the first suspect are
-        delivered, as many as can start at once. If suspects come first, they have to be alone. All others are given
-        back."""
-        self.cautious = True
-        room = self._idle_workers + len(batch)
-        dead = [d for d in batch if is_condemned(d.recovered, d.attempt, self._attempts)]
-        if dead:
-            await self._put_aside(dead, cause_of_death(self._attempts), PROCESS_DIED)
-            condemned = {d.id for d in dead}
-            batch = [d for d in batch if d.id not in condemned]
-        count, suspects = leading(batch, self._workers, room)
-        if count and not suspects:
-            workers = self._subscription.pump.reserve_workers(self.returned)
+    async def _sort_out_suspects(self, batch: list[Row]) -> Claimed[Row]:
+        """Sort a batch in which some rows were recovered from a crash.
+
+        Rows that have crashed a process alone become dead letters. Rows before the first suspect are delivered, as many
+        as can start at once. If suspects come first, they have to run alone. All others are released.
+        """
+        self.in_crash_recovery = True
+        capacity = self._idle_capacity + len(batch)  # The batch is in flight already, but has taken no worker yet.
+        condemned = [row for row in batch if is_condemned(row.recovered, row.attempt, self._max_attempts)]
+        if condemned:
+            await self._dead_letter_unhandled(condemned, cause_of_death(self._max_attempts), PROCESS_DIED)
+            condemned_ids = {row.id for row in condemned}
+            batch = [row for row in batch if row.id not in condemned_ids]
+        count, are_suspects = count_deliverable(batch, self._worker_capacity, capacity)
+        if count and not are_suspects:
+            workers = self._subscription.pump.reserve_workers(self.on_released)
             count = min(count, workers * (self._subscription.batch or 1))
         if batch[count:]:
-            await self.give_back(batch[count:])
-        if not suspects:
+            await self.release(batch[count:])
+        if not are_suspects:
             return Claimed(batch[:count])
-        return Claimed([], batch[:count], max(d.recovered for d in batch[:count]))
+        return Claimed([], batch[:count], max(row.recovered for row in batch[:count]))
 
-    async def _put_aside(self, deliveries: list[Row], reason: str, kind: str) -> None:
+    async def _dead_letter_unhandled(self, deliveries: list[Row], reason: str, error_type: str) -> None:
+        """Dead-letter rows without calling their handler, or drop them if the subscriber has no dead letters."""
         outcome = DeadLetter(reason)
-        outcome.error_type = kind
+        outcome.error_type = error_type
         target = self._subscription.dead_letter
         outcomes = [await self._subscription.pump.ending(row, outcome) for row in deliveries]
-        await self._outcomes.put_aside(deliveries, outcomes)
+        await self._outcomes.dead_letter(deliveries, outcomes)
         self._subscription.pump.ended(outcome if target is not None else Drop(), len(deliveries))
-        end = f"moved to {target!r}" if target is not None else "discarded, because dead_letter=None"
-        self._table.log.error("%s of %r: %s: %s", names([d.message_id for d in deliveries]), self._name, end, reason)
+        result = f"moved to {target!r}" if target is not None else "discarded, because dead_letter=None"
+        self._table.log.error(
+            "%s of %r: %s: %s", format_ids([row.message_id for row in deliveries]), self._name, result, reason
+        )
 
-    async def give_back(self, deliveries: Sequence[Row]) -> None:
-        """Give rows back without counting an attempt. They are available at once."""
-        await self._outcomes.give_back(deliveries)
+    async def release(self, deliveries: Sequence[Row]) -> None:
+        """Release rows without counting an attempt. They are available at once."""
+        await self._outcomes.release(deliveries)

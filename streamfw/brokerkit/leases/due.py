@@ -7,11 +7,14 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from .rows import RowId
 
-MOST_DUE: Final = 1000  # rows of one look
+MAX_DUE_ROWS: Final = 1000  # per scan
 
 
 class DueRow(NamedTuple):
-    """`lane`: its key, if it waits for the earlier rows of that key. `attempts` tells its deliveries apart."""
+    """A row that is due and has no lease.
+
+    `lane` is its key, if it waits for the earlier rows of that key. `attempts` distinguishes its deliveries.
+    """
 
     id: RowId
     lane: Hashable
@@ -19,27 +22,34 @@ class DueRow(NamedTuple):
 
 
 @runtime_checkable
-class DueRows(Protocol):
+class DueRowReader(Protocol):
     """Reads that share no state with the claims of their source, and change nothing. They raise `BrokerError`."""
 
-    async def due_rows(self, passed: Collection[str]) -> Sequence[DueRow]:
-        """Return up to `MOST_DUE` rows that are due and have no lease, those of a lane in their order. Leave out the
-        keys that are held, that belong to another process, or that are `passed`, and all rows of a paused group."""
+    async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
+        """Return up to `MAX_DUE_ROWS` rows that are due and have no lease, those of a lane in their order.
 
-    async def not_locked(self, ids: Sequence[RowId]) -> Collection[RowId]:
+        Leave out the keys that are held, that belong to another process, or that are in `skipped_keys`, and all rows of
+        a paused group.
+        """
+
+    async def filter_unlocked(self, ids: Sequence[RowId]) -> Collection[RowId]:
         """Return those of these rows that exist, and that no other session has locked."""
 
 
-async def claimable(table: DueRows, ours: Collection[RowId], passed: Collection[str]) -> list[DueRow]:
-    """Return the rows that a claim could take now, and of a lane only the first. `ours`: rows that the source has, or
-    leaves alone. `passed`: such keys."""
-    first: list[DueRow] = []
-    lanes: set[Hashable] = set()
-    for row in await table.due_rows(passed):
-        if row.id not in ours and (row.lane is None or row.lane not in lanes):
-            first.append(row)
-        lanes.add(row.lane)
-    if not first:
+async def find_claimable_rows(
+    table: DueRowReader, skipped_ids: Collection[RowId], skipped_keys: Collection[str]
+) -> list[DueRow]:
+    """Return the rows that a claim could take now, and of a lane only the first.
+
+    `skipped_ids` and `skipped_keys` are the rows and keys that the source has in flight, or skips for another reason.
+    """
+    lane_heads: list[DueRow] = []
+    seen_lanes: set[Hashable] = set()
+    for row in await table.due_rows(skipped_keys):
+        if row.id not in skipped_ids and (row.lane is None or row.lane not in seen_lanes):
+            lane_heads.append(row)
+        seen_lanes.add(row.lane)
+    if not lane_heads:
         return []
-    free = set(await table.not_locked([row.id for row in first]))
-    return [row for row in first if row.id in free]
+    unlocked = set(await table.filter_unlocked([row.id for row in lane_heads]))
+    return [row for row in lane_heads if row.id in unlocked]

@@ -1,25 +1,28 @@
-"""Tells a process that fails many messages from one that meets a bad message now and then."""
+"""Distinguishes a process that fails many messages from one that meets a bad message now and then.
+
+A process that keeps failing does not lead its replicas (see `Candidate`).
+"""
 
 from __future__ import annotations
 
 from streamfw.broker import PumpControl
 
-# Successes that make up for a failure, and failures that are many.
-_WEIGHT = 4
-_MANY = 3
+# So many successes make up for one failure.
+_SUCCESSES_PER_FAILURE = 4
+_MAX_EXCESS_FAILURES = 3  # failures that no successes have made up for
 
 
-class Failures:
+class FailureRate:
     """The recent failures of one subscriber."""
 
     def __init__(self) -> None:
-        self._least = 0  # the lowest balance since the count began
+        self._lowest_balance = 0  # since the count began
 
-    def are_many(self, pump: PumpControl) -> bool:
+    def is_high(self, pump: PumpControl) -> bool:
         """Return whether more than a fifth of the latest messages have failed. Then the count begins again."""
         succeeded, failed = pump.results
-        balance = _WEIGHT * failed - succeeded
-        many = balance - self._least >= _MANY * _WEIGHT
-        if many or balance < self._least:
-            self._least = balance
-        return many
+        balance = _SUCCESSES_PER_FAILURE * failed - succeeded
+        is_high = balance - self._lowest_balance >= _MAX_EXCESS_FAILURES * _SUCCESSES_PER_FAILURE
+        if is_high or balance < self._lowest_balance:
+            self._lowest_balance = balance
+        return is_high

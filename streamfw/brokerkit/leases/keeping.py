@@ -1,8 +1,9 @@
-"""The tasks that keep a lease: of rows, shards, permits, the claims of an inbox, or a member of a group.
+"""Starts the tasks that renew a lease: of rows, shards, permits, the claims of an inbox, or a member of a group.
 
-A renewal waits for nothing beyond its own pace. So each lease has a task of its own, which asks only the server that
-stores this lease. On a database, the task also uses the session for renewals, because other sessions may be taken by
-statements whose timeouts are longer than a term. `term` has the pauses, and `pace` the limits for a silent server.
+Nothing else may delay a renewal. So each lease has a task of its own, which queries only the server that stores this
+lease. On a database, the task also uses the session for renewals, because other sessions may be taken by statements
+whose timeouts are longer than a *term*, the duration of a lease. `term.py` has the intervals, and `renewal_timeouts.py`
+the limits for an unresponsive server.
 """
 
 from __future__ import annotations
@@ -12,32 +13,34 @@ import time
 from collections.abc import Awaitable, Callable
 
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 
-from .term import RENEW_AFTER, retry_pause
+from .term import RENEW_AFTER, renewal_retry_delay
 
 
 def keep_renewing(
     tasks: Supervisor,
     what: str,
-    renew: Callable[[], Awaitable[Pause]],
+    renew: Callable[[], Awaitable[StepResult]],
     term: float,
     trouble: Trouble | None = None,
     wake: asyncio.Event | None = None,
     first: float = 0.0,
 ) -> None:
     """Renew a lease ten times per term, and soon after any error. See `Supervisor.repeat`."""
-    pause = RENEW_AFTER * term
-    tasks.repeat(f"renewing {what}", renew, pause, first=first, retry=retry_pause(term), trouble=trouble, wake=wake)
+    interval = RENEW_AFTER * term
+    tasks.repeat(
+        f"renewing {what}", renew, interval, first=first, retry=renewal_retry_delay(term), trouble=trouble, wake=wake
+    )
 
 
 def keep_leaving(tasks: Supervisor, leave: Callable[[], Awaitable[None]], term: float) -> None:
     """Try to end the membership of a closed source until it has expired, because the other members wait for that."""
-    expiry = time.monotonic() + term
+    expires_at = time.monotonic() + term
 
-    async def step() -> Pause:
-        if time.monotonic() < expiry:
+    async def try_to_leave() -> StepResult:
+        if time.monotonic() < expires_at:
             await leave()
         return DONE
 
-    tasks.child().repeat("leaving a group", step, retry=retry_pause(term), limit=term)
+    tasks.child().repeat("leaving a group", try_to_leave, retry=renewal_retry_delay(term), limit=term)

@@ -1,12 +1,12 @@
-"""Ends rows whose handler has succeeded after their lease was lost.
+"""Removes rows whose handler has succeeded after their lease was lost.
 
-A handler that blocks the event loop, or a server that is away, can outlast the lease or the session that holds a row.
+A handler that blocks the event loop, or an unreachable server, can outlast the lease or the session that holds a row.
 If the handler then succeeds, the row belongs to nobody or to another process, although its work is done. If the success
 were ignored, two processes with slow handlers would repeat each other's work without end.
 
 So a success removes its row, whoever holds it, as long as it still exists. Only a row that another transaction has
 locked is left alone, and checked again before the next claim. So is a row whose new lease holds its key, or a third
-process could begin that key beside the new owner. Other outcomes (a retry, a dead letter) have no effect after the row
+process could start that key beside the new owner. Other outcomes (a retry, a dead letter) have no effect after the row
 was lost.
 
 Rows are identified by their id, message id and timestamp. A database that was restored from a dump uses ids again, and
@@ -21,8 +21,8 @@ from typing import Generic
 
 from .rows import LeaseTable, Row, RowId, Version
 
-MOST = 10_000  # limit of remembered rows; the oldest beyond it are handled again
-_PAUSE = 0.2  # seconds between two tries to end locked rows
+MAX_REMEMBERED_ROWS = 10_000  # the oldest rows beyond it are handled again
+_RETRY_SECONDS = 0.2  # between two tries to remove locked rows
 
 
 class LateSuccesses(Generic[Row]):
@@ -31,7 +31,7 @@ class LateSuccesses(Generic[Row]):
     def __init__(self, table: LeaseTable[Row]) -> None:
         self._table = table
         self._rows: dict[RowId, Version] = {}
-        self._due_at = 0.0
+        self._retry_at = 0.0
 
     def __bool__(self) -> bool:
         return bool(self._rows)
@@ -42,26 +42,26 @@ class LateSuccesses(Generic[Row]):
     def add(self, rows: Mapping[RowId, Version]) -> None:
         """Remember rows, by id, with the versions that ran."""
         self._rows.update(rows)
-        for row_id in list(self._rows)[: max(0, len(self._rows) - MOST)]:
+        for row_id in list(self._rows)[: max(0, len(self._rows) - MAX_REMEMBERED_ROWS)]:
             del self._rows[row_id]
 
-    async def end_if_due(self) -> None:
-        """Like `end`, unless the last such try was a moment ago."""
-        if time.monotonic() >= self._due_at:
-            self._due_at = time.monotonic() + _PAUSE
-            await self.end()
+    async def remove_if_due(self) -> None:
+        """Like `remove_rows`, unless the last such try was a moment ago."""
+        if time.monotonic() >= self._retry_at:
+            self._retry_at = time.monotonic() + _RETRY_SECONDS
+            await self.remove_rows()
 
-    async def end(self) -> set[RowId]:
+    async def remove_rows(self) -> set[RowId]:
         """Remove the rows that still exist and are not locked, in one statement. Return the ids of locked ones.
 
         Raises `BrokerError`. Then the rows are still remembered.
         """
         rows = dict(self._rows)
-        ended, locked = await self._table.end_late(rows)
-        for row_id in rows.keys() - locked:
+        removed_count, locked_ids = await self._table.remove_late_successes(rows)
+        for row_id in rows.keys() - locked_ids:
             self._rows.pop(row_id, None)
-        if ended:
+        if removed_count:
             self._table.log.warning(
-                "%d messages were handled after they had been lost, and are ended all the same", ended
+                "%d messages were handled after they had been lost, and are ended all the same", removed_count
             )
-        return set(locked)
+        return set(locked_ids)

@@ -1,4 +1,9 @@
-"""Writes the outcomes of deliveries: acknowledgements in one statement, and all others in another one."""
+"""Writes the outcomes of deliveries: acknowledgements in one statement, and all others in another one.
+
+`TableSource.settle` calls it. One bad row must not block the others, so each statement passes through three layers, the
+outermost first. They separate rows whose statement takes too long, rows that another session has locked, and rows that
+a constraint or a trigger refuses. Such a row gets `SettleBlocked`, and the pump settles it again later.
+"""
 
 from __future__ import annotations
 
@@ -13,227 +18,274 @@ from streamfw.outcome import ACK, RELEASE, DeadLetter
 
 from .late_successes import LateSuccesses
 from .rows import LeasedDelivery, OpenRows, Row, RowId
-from .table import BACK, DEFER, RETRY, Ending, Table, ending
+from .table import BACK, DEFER, RETRY, RowUpdate, TableStatements, update_for_outcome
 
-_Settle: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence[SettleError]]]
+_SettleFunction: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence[SettleError]]]
 
 
-class Outcomes(Generic[Row]):
-    """Writes the outcomes for one source. `free` gets priority and id of each row that is available again at once."""
+class OutcomeWriter(Generic[Row]):
+    """Writes the outcomes for one source.
+
+    `on_free` gets priority and id of each row that is available again at once.
+    """
 
     def __init__(
-        self, table: Table[Row], out: OpenRows[Row], keeps_dead: bool, free: Callable[[int, RowId], None]
+        self,
+        table: TableStatements[Row],
+        in_flight: OpenRows[Row],
+        has_dead_letters: bool,
+        on_free: Callable[[int, RowId], None],
     ) -> None:
         self._table = table
-        self._out = out
-        self._keeps_dead = keeps_dead
-        self._free = free
-        self.any_lost = False
-        # Whether returned rows are available now, and the seconds until the first of the others is due. Both are reset
-        # by the source.
-        self.ready = False
-        self.soonest: float | None = None
-        self.released = False
-        self.late = LateSuccesses(table)
-        self.ends_late = True
-        """Whether a success counts without the rest of its transaction: not where handlers write in one."""
-        self.divides = False
-        """Whether one row can hold up a statement by more than its own lock, as through a trigger."""
-        self._parts: dict[RowId, tuple[float, int]] = {}  # when to settle a row again, and with which others
-        self._numbers = itertools.count()
+        self._in_flight = in_flight
+        self._has_dead_letters = has_dead_letters
+        self._on_free = on_free
+        self.has_lost_rows = False  # set by the source when it first loses a row
+        # The source reads and resets the next three attributes, to decide whom to wake.
+        self.has_ready_rows = False  # rows were returned that are available now
+        self.next_due_seconds: float | None = None  # until the first of the other returned rows is due
+        self.has_released_rows = False  # rows were returned that other processes may take
+        self.late_successes = LateSuccesses(table)
+        self.accepts_late_success = True
+        """Whether a success counts after its row was lost. False if handlers write in the row's transaction."""
+        self.splits_slow_groups = False
+        """Whether one row can delay a statement by more than its own lock, as through a trigger."""
+        # The rows of slow statements, each with the monotonic time of its next try and the number of its group.
+        self._deferred: dict[RowId, tuple[float, int]] = {}
+        self._group_numbers = itertools.count()
         self._locked: set[RowId] = set()  # rows that another session had locked at their settlement
-        self._refused: dict[RowId, tuple[Row, str]] = {}  # with the delivery, because its row may be claimed again
+        # Refused rows, each with its reason. The delivery is kept too, because its row may be claimed again.
+        self._refused: dict[RowId, tuple[Row, str]] = {}
         # Rows whose settlement was interrupted. If they are gone at the next attempt, the first one has worked.
-        self._ambiguous: set[RowId] = set()
+        self._in_doubt: set[RowId] = set()
 
     @property
     def trouble(self) -> str | None:
-        """The reason why the table refuses the settlement of an open row, or None."""
-        return next((why for row, why in list(self._refused.values()) if self._out.rows.get(row.id) is row), None)
+        """The reason why the table refuses the settlement of a row in flight, or None."""
+        return next(
+            (reason for row, reason in list(self._refused.values()) if self._in_flight.rows.get(row.id) is row), None
+        )
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """Settle these deliveries. Return an error for each that was lost, or that cannot be settled now. Raises
         `BrokerError`. Then the same settlements may be repeated."""
-        not_acked = [s for s in settlements if s.outcome is not ACK]
-        if self.any_lost:  # those are checked singly, as exact pairs
-            not_acked += [s for s in settlements if s.outcome is ACK and s.delivery.lost]
+        not_acked = [settlement for settlement in settlements if settlement.outcome is not ACK]
+        if self.has_lost_rows:  # lost rows go with the other outcomes, whose statement checks each row and its token
+            not_acked += [
+                settlement for settlement in settlements if settlement.outcome is ACK and settlement.delivery.lost
+            ]
         if not not_acked:
-            return await self._around_waits(settlements, self._acks)
+            return await self._settle_in_groups(settlements, self._settle_acks)
         errors: list[SettleError] = []
-        others = set(map(id, not_acked))
-        acks = [s for s in settlements if id(s) not in others]
+        not_acked_ids = set(map(id, not_acked))
+        acks = [settlement for settlement in settlements if id(settlement) not in not_acked_ids]
         if acks:
-            errors += await self._around_waits(acks, self._acks)
-        errors += await self._around_waits(not_acked, self._settle_others)
+            errors += await self._settle_in_groups(acks, self._settle_acks)
+        errors += await self._settle_in_groups(not_acked, self._settle_others)
         return errors
 
-    async def _around_waits(self, settlements: Sequence[Settlement], settle: _Settle) -> Sequence[SettleError]:
-        """Halve a group that waits too long, for its next try. New rows go first, and a call waits for one group."""
-        if not self._parts:
-            return await self._halved_if_late(settlements, settle)
-        parts: dict[tuple[float, int], list[Settlement]] = {}
-        for settlement, row in zip(settlements, self._rows(settlements), strict=True):
-            parts.setdefault(self._parts.get(row.id, (0.0, 0)), []).append(settlement)
+    async def _settle_in_groups(
+        self, settlements: Sequence[Settlement], settle: _SettleFunction
+    ) -> Sequence[SettleError]:
+        """Settle rows in the groups into which slow statements were split.
+
+        Rows that were never slow go first. After one group has been slow again, the others get `SettleBlocked`, so a
+        call waits for at most one slow group.
+        """
+        if not self._deferred:
+            return await self._settle_or_split(settlements, settle)
+        groups: dict[tuple[float, int], list[Settlement]] = {}
+        for settlement, row in zip(settlements, self._rows_of(settlements), strict=True):
+            groups.setdefault(self._deferred.get(row.id, (0.0, 0)), []).append(settlement)
         errors: list[SettleError] = []
-        began = time.monotonic()
-        waited = False
-        for (when, _), part in sorted(parts.items()):
-            rows = self._rows(part)
-            if waited or when > began:
+        started_at = time.monotonic()
+        was_slow = False
+        for (retry_at, _), group in sorted(groups.items()):
+            rows = self._rows_of(group)
+            if was_slow or retry_at > started_at:
                 errors += [SettleBlocked(row, "its last settlement has waited too long") for row in rows]
                 continue
             for row in rows:
-                self._parts.pop(row.id, None)
-            errors += await self._halved_if_late(part, settle)
-            waited = rows[0].id in self._parts
+                self._deferred.pop(row.id, None)
+            errors += await self._settle_or_split(group, settle)
+            was_slow = rows[0].id in self._deferred
         return errors
 
-    async def _halved_if_late(self, settlements: Sequence[Settlement], settle: _Settle) -> Sequence[SettleError]:
-        began = time.monotonic()
+    async def _settle_or_split(
+        self, settlements: Sequence[Settlement], settle: _SettleFunction
+    ) -> Sequence[SettleError]:
+        """Settle a group. If it waits too long, split it in two for the next try, and return `SettleBlocked` for it."""
+        started_at = time.monotonic()
         try:
-            return await self._around_locks(settlements, settle)
+            return await self._settle_unlocked(settlements, settle)
         except BrokerError as error:
-            if not self.divides or self._table.failure(error) not in ("locked", "slow"):
+            if not self.splits_slow_groups or self._table.classify_error(error) not in ("locked", "slow"):
                 raise
-            why = f"the outcome of message {settlements[0].delivery.message_id!r} waits too long: {error}"
-        rows = self._rows(settlements)
+            reason = f"the outcome of message {settlements[0].delivery.message_id!r} waits too long: {error}"
+        rows = self._rows_of(settlements)
         now = time.monotonic()
         half = len(rows) // 2
-        when = now if half else now + 2 * (now - began)  # a single row leaves most of the time to the others
-        for part in (rows[:half], rows[half:]):
-            self._parts |= dict.fromkeys([row.id for row in part], (when, next(self._numbers)))
+        retry_at = now if half else now + 2 * (now - started_at)  # a single row leaves most of the time to the others
+        for group in (rows[:half], rows[half:]):
+            self._deferred |= dict.fromkeys([row.id for row in group], (retry_at, next(self._group_numbers)))
         if not half:
-            self._table.log.warning("%s", why)
-        self._note_trouble(rows[0], why)
-        return [SettleBlocked(row, why) for row in rows]
+            self._table.log.warning("%s", reason)
+        self._record_refusal(rows[0], reason)
+        return [SettleBlocked(row, reason) for row in rows]
 
-    def _note_trouble(self, row: Row, why: str) -> None:
-        self._refused = {row_id: noted for row_id, noted in self._refused.items() if row_id in self._out.rows}
-        self._refused[row.id] = row, why
+    def _record_refusal(self, row: Row, reason: str) -> None:
+        """Remember for `trouble` why a row cannot be settled, and forget the rows that are no longer in flight."""
+        self._refused = {row_id: refusal for row_id, refusal in self._refused.items() if row_id in self._in_flight.rows}
+        self._refused[row.id] = row, reason
 
-    async def _around_locks(self, settlements: Sequence[Settlement], settle: _Settle) -> Sequence[SettleError]:
-        """Answer locked rows with `SettleBlocked`, so that they do not delay others."""
-        if not self._locked or self._locked.isdisjoint([row.id for row in self._rows(settlements)]):
+    async def _settle_unlocked(
+        self, settlements: Sequence[Settlement], settle: _SettleFunction
+    ) -> Sequence[SettleError]:
+        """Settle the rows that no other session has locked. The others get `SettleBlocked`, so they delay nothing."""
+        if not self._locked or self._locked.isdisjoint([row.id for row in self._rows_of(settlements)]):
             try:
-                return await self._around_refusals(settlements, settle)
+                return await self._settle_or_bisect(settlements, settle)
             except BrokerError as error:
-                if self._table.failure(error) != "locked":
+                if self._table.classify_error(error) != "locked":
                     raise
-        rows = self._rows(settlements)
+        rows = self._rows_of(settlements)
         self._locked.difference_update([row.id for row in rows])
-        locked = set(await self._table.existing(rows)).difference(await self._table.unlocked(rows))
+        locked = set(await self._table.find_existing(rows)).difference(await self._table.find_unlocked(rows))
         self._locked |= locked
-        rest = [s for s, row in zip(settlements, rows, strict=True) if row.id not in locked]
+        unlocked = [settlement for settlement, row in zip(settlements, rows, strict=True) if row.id not in locked]
         errors = [SettleBlocked(row, "another session has locked its row") for row in rows if row.id in locked]
-        return [*errors, *(await self._around_refusals(rest, settle) if rest else ())]
+        return [*errors, *(await self._settle_or_bisect(unlocked, settle) if unlocked else ())]
 
-    async def _around_refusals(self, settlements: Sequence[Settlement], settle: _Settle) -> Sequence[SettleError]:
+    async def _settle_or_bisect(
+        self, settlements: Sequence[Settlement], settle: _SettleFunction
+    ) -> Sequence[SettleError]:
         """Halve a refused group until its refused rows are alone. They stay claimed, and are not handled again."""
         try:
             return await settle(settlements)
         except BrokerError as error:
-            if self._table.failure(error) != "refused":
+            if self._table.classify_error(error) != "refused":
                 raise
-            why = f"the table refuses the outcome of message {settlements[0].delivery.message_id!r}: {error}"
+            reason = f"the table refuses the outcome of message {settlements[0].delivery.message_id!r}: {error}"
         if half := len(settlements) // 2:
-            first = await self._around_refusals(settlements[:half], settle)
-            return [*first, *await self._around_refusals(settlements[half:], settle)]
-        (row,) = self._rows(settlements)
-        noted = self._refused.get(row.id)
-        if noted is None or noted[0] is not row:
-            self._table.log.warning("%s", why)
-        self._note_trouble(row, why)
-        return [SettleBlocked(row, why)]
+            first_errors = await self._settle_or_bisect(settlements[:half], settle)
+            return [*first_errors, *await self._settle_or_bisect(settlements[half:], settle)]
+        (row,) = self._rows_of(settlements)
+        earlier_refusal = self._refused.get(row.id)
+        if earlier_refusal is None or earlier_refusal[0] is not row:
+            self._table.log.warning("%s", reason)
+        self._record_refusal(row, reason)
+        return [SettleBlocked(row, reason)]
 
-    def _rows(self, settlements: Sequence[Settlement]) -> list[Row]:
-        return cast("list[Row]", [s.delivery for s in settlements])
+    def _rows_of(self, settlements: Sequence[Settlement]) -> list[Row]:
+        return cast("list[Row]", [settlement.delivery for settlement in settlements])
 
-    async def _acks(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        rows = self._rows(settlements)
+    async def _settle_acks(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
+        rows = self._rows_of(settlements)
         ids = [row.id for row in rows]
         try:
-            count = await self._table.finish(rows)
+            finished_count = await self._table.acknowledge(rows)
         except BrokerError as error:
-            self._failed(error, rows)
+            self._record_if_in_doubt(error, rows)
             raise
-        if count == len(ids):
-            self._out.remove(ids)
-            if self._ambiguous:
-                self._ambiguous.difference_update(ids)
+        if finished_count == len(ids):
+            self._in_flight.remove(ids)
+            if self._in_doubt:
+                self._in_doubt.difference_update(ids)
             return ()
-        return await self._missed(rows, count)
+        return await self._handle_missed_acks(rows, finished_count)
 
-    def _failed(self, error: BrokerError, rows: Sequence[Row]) -> None:
-        if self._table.failure(error) == "cut":
-            self._ambiguous.update([row.id for row in rows])
+    def _record_if_in_doubt(self, error: BrokerError, rows: Sequence[Row]) -> None:
+        """Remember the rows of a failed statement if it may have taken effect."""
+        if self._table.classify_error(error) == "cut":
+            self._in_doubt.update([row.id for row in rows])
 
-    async def _missed(self, rows: list[Row], count: int) -> Sequence[SettleError]:
-        """Fewer rows were removed than expected. Rows that still exist belong to another process, and are removed
-        unless they are locked (see `late_successes`). Rows that are gone can only be counted."""
-        existing = await self._table.existing(rows)
+    async def _handle_missed_acks(self, rows: list[Row], finished_count: int) -> Sequence[SettleError]:
+        """Handle a statement that has removed fewer rows than were acknowledged.
+
+        Rows that still exist belong to another process, and are removed unless they are locked (see `late_successes`).
+        Rows that are gone can only be counted.
+        """
+        existing = await self._table.find_existing(rows)
         lost = [row for row in rows if row.id in existing]
-        gone = len(rows) - count - len(lost) - len(self._ambiguous.intersection([row.id for row in rows]))
-        if gone > 0:
-            self._table.log.warning("%d acknowledged messages had been ended by another owner before", gone)
+        gone_count = len(rows) - finished_count - len(lost) - len(self._in_doubt.intersection([row.id for row in rows]))
+        if gone_count > 0:
+            self._table.log.warning("%d acknowledged messages had been ended by another owner before", gone_count)
         self.forget(rows)
-        return await self.end_late(lost)
+        return await self.settle_late_successes(lost)
 
-    async def end_late(self, rows: Sequence[Row]) -> list[SettleError]:
+    async def settle_late_successes(self, rows: Sequence[Row]) -> list[SettleError]:
         """Remove rows that were handled after they were lost. Return an error for each locked one."""
-        if not rows or not self.ends_late:
+        if not rows or not self.accepts_late_success:
             return [lease_lost(row) for row in rows]
-        self.late.add({row.id: (row.message_id, row.timestamp) for row in rows})
-        locked = await self.late.end()
+        self.late_successes.add({row.id: (row.message_id, row.timestamp) for row in rows})
+        locked = await self.late_successes.remove_rows()
         return [lease_lost(row) for row in rows if row.id in locked]
 
     def forget(self, rows: Sequence[Row]) -> None:
-        """Note that these rows are not open any more."""
+        """Record that these rows are no longer in flight."""
         # Compare objects, because the same row may have been claimed again, with a newer lease.
-        self._out.remove([row.id for row in rows if self._out.rows.get(row.id) is row])
-        self._ambiguous.difference_update([row.id for row in rows])
+        self._in_flight.remove([row.id for row in rows if self._in_flight.rows.get(row.id) is row])
+        self._in_doubt.difference_update([row.id for row in rows])
 
     async def _settle_others(self, settlements: Sequence[Settlement]) -> list[SettleError]:
-        rows = self._rows(settlements)
-        endings = [ending(row, s.outcome, self._keeps_dead) for row, s in zip(rows, settlements, strict=True)]
-        done = await self._write(endings)
-        missed = [one for one in endings if one.row.id not in done]
-        lost = [one.row for one in missed if one.outcome is not ACK and one.row.id not in self._ambiguous]
+        """Write any outcomes in one statement. Return an error for each row that was lost."""
+        rows = self._rows_of(settlements)
+        updates = [
+            update_for_outcome(row, settlement.outcome, self._has_dead_letters)
+            for row, settlement in zip(rows, settlements, strict=True)
+        ]
+        written_ids = await self._write_updates(updates)
+        missed = [update for update in updates if update.row.id not in written_ids]
+        lost = [update.row for update in missed if update.outcome is not ACK and update.row.id not in self._in_doubt]
         self.forget(rows)
-        return [*map(lease_lost, lost), *await self.end_late([one.row for one in missed if one.outcome is ACK])]
+        return [
+            *map(lease_lost, lost),
+            *await self.settle_late_successes([update.row for update in missed if update.outcome is ACK]),
+        ]
 
-    async def _write(self, endings: Sequence[Ending[Row]], timeout: float | None = None) -> Collection[RowId]:
+    async def _write_updates(
+        self, updates: Sequence[RowUpdate[Row]], timeout: float | None = None
+    ) -> Collection[RowId]:
+        """Write the updates, record the rows that return to the queue, and return the ids of those still owned."""
         try:
-            done = await self._table.write(endings, timeout)
+            written_ids = await self._table.write(updates, timeout)
         except BrokerError as error:
-            self._failed(error, [one.row for one in endings])
+            self._record_if_in_doubt(error, [update.row for update in updates])
             raise
-        for row, kind, after, _ in endings:
-            if kind in (RETRY, BACK, DEFER) and row.id in done:
-                self.returned(row.priority, row.id, kind, after)
-        return done
+        for row, action, delay, _ in updates:
+            if action in (RETRY, BACK, DEFER) and row.id in written_ids:
+                self.record_returned(row.priority, row.id, action, delay)
+        return written_ids
 
-    def returned(self, priority: int, row_id: RowId, kind: int, seconds: float) -> None:
-        """Note that a row is available again in `seconds`. `kind`: `RETRY`, `DEFER`, or `BACK` if other
-        processes may take it."""
-        self.released = self.released or kind == BACK
-        if seconds:
-            self.soonest = seconds if self.soonest is None else min(seconds, self.soonest)
+    def record_returned(self, priority: int, row_id: RowId, action: int, delay: float) -> None:
+        """Record that a row is available again in `delay` seconds.
+
+        `action` is `RETRY`, `DEFER`, or `BACK` if other processes may take it.
+        """
+        self.has_released_rows = self.has_released_rows or action == BACK
+        if delay:
+            self.next_due_seconds = delay if self.next_due_seconds is None else min(delay, self.next_due_seconds)
         else:
-            self.ready = True
-            self._free(priority, row_id)
+            self.has_ready_rows = True
+            self._on_free(priority, row_id)
 
-    async def end(self, endings: Sequence[Ending[Row]], timeout: float | None = None) -> None:
-        """Write endings that are no settlements of the pump. Raises `BrokerError`."""
-        await self._write(endings, timeout)
-        self.forget([one.row for one in endings])
+    async def apply_updates(self, updates: Sequence[RowUpdate[Row]], timeout: float | None = None) -> None:
+        """Write updates that are no settlements of the pump, and forget their rows. Raises `BrokerError`."""
+        await self._write_updates(updates, timeout)
+        self.forget([update.row for update in updates])
 
-    async def give_back(self, rows: Sequence[Row], timeout: float | None = None) -> None:
+    async def release(self, rows: Sequence[Row], timeout: float | None = None) -> None:
         """Release rows: they are available at once, and the attempt does not count. Raises `BrokerError`."""
-        await self.end([Ending(row, BACK, 0.0, RELEASE) for row in rows], timeout)
+        await self.apply_updates([RowUpdate(row, BACK, 0.0, RELEASE) for row in rows], timeout)
 
-    async def put_aside(self, rows: Sequence[Row], outcomes: Sequence[DeadLetter]) -> None:
+    async def dead_letter(self, rows: Sequence[Row], outcomes: Sequence[DeadLetter]) -> None:
         """Dead-letter rows that no handler has seen, or discard them if the subscription has no dead letters."""
-        await self.end([ending(row, one, self._keeps_dead) for row, one in zip(rows, outcomes, strict=True)])
+        await self.apply_updates(
+            [
+                update_for_outcome(row, outcome, self._has_dead_letters)
+                for row, outcome in zip(rows, outcomes, strict=True)
+            ]
+        )
 
 
 def lease_lost(delivery: LeasedDelivery) -> LeaseLost:

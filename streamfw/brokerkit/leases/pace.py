@@ -1,13 +1,12 @@
-"""Keeps a silent server from outlasting the time that a lease has for reconnecting.
+"""Keeps an unresponsive server from outlasting the time that a lease has for reconnecting.
 
-Theory of operation
-    A user's timeouts say when a server counts as dead. They may be longer than a lease, and an attempt to connect that
-    began during an outage may never be answered, even after its end. So the connections that renew leases follow the
-    shortest term among those leases instead; `term` has the times.
+A user's timeouts say when a server counts as dead. They may be longer than a lease, and an attempt to connect that
+began during an outage may never be answered, even after its end. So the connections that renew leases follow the
+shortest *term* (the stored duration of a lease) among those leases instead; `term.py` has the times.
 
-    A statement without an answer is given up after `silence`, which leaves most of the term for a new connection.
-    An attempt to connect is not given up early, because the server may only be slow. Further attempts begin beside it,
-    and the first to succeed is used. So a server that is back is reached within `reconnect_pause`.
+A statement without a reply is given up after `RenewalTimeouts.reply_timeout`, which leaves most of the term for a new
+connection. An attempt to connect is not given up early, because the server may only be slow. Further attempts start
+beside it, and the first to succeed is used. So a server that is back is reached within `reconnect_delay`.
 """
 
 from __future__ import annotations
@@ -18,55 +17,56 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from .term import longest_silence, reconnect_pause
+from .term import longest_silence, reconnect_delay
 
 T = TypeVar("T")
-_MOST: Final = 4  # attempts at a time: the first, and the latest ones
+_MAX_PARALLEL_ATTEMPTS: Final = 4  # the first one, and the latest ones
 
 
-class Pace:
-    """The times of some connections. `failing`: the last statement or attempt to connect had no answer."""
+class RenewalTimeouts:
+    """The timeouts of the connections that renew leases. They are infinite until the first `add_term`."""
 
     def __init__(self) -> None:
-        self.term = math.inf
-        self.silence = math.inf
-        self.failing = False
+        self.term = math.inf  # seconds, of the shortest lease
+        self.reply_timeout = math.inf  # seconds that a statement waits for its reply
+        self.is_failing = False  # the last statement or attempt to connect had no reply
 
-    def serve(self, term: float) -> None:
-        """Note that these connections renew leases with this term."""
+    def add_term(self, term: float) -> None:
+        """Record that these connections renew leases with this term."""
         self.term = min(self.term, term)
-        self.silence = longest_silence(self.term)
+        self.reply_timeout = longest_silence(self.term)
 
-    async def connect(self, attempt: Callable[[], Awaitable[T]], close: Callable[[T], None]) -> T:
+    async def connect(self, open_connection: Callable[[], Awaitable[T]], close: Callable[[T], None]) -> T:
         """Return the first connection that an attempt opens, and `close` others. Raises the first attempt's error."""
         if self.term == math.inf:
-            return await attempt()
-        pause = reconnect_pause(self.term) if self.failing else self.silence
-        first = asyncio.ensure_future(attempt())
+            return await open_connection()
+        delay = reconnect_delay(self.term) if self.is_failing else self.reply_timeout
+        first = asyncio.ensure_future(open_connection())
         attempts = [first]
-        self.failing = True
+        self.is_failing = True
         try:
             while True:
-                await asyncio.wait(attempts, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
-                done = [one for one in attempts if one.done()]
-                for one in done:
-                    attempts.remove(one)
-                    if one.exception() is None:
-                        self.failing = False
-                        return one.result()
+                await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+                done = [attempt for attempt in attempts if attempt.done()]
+                for attempt in done:
+                    attempts.remove(attempt)
+                    if attempt.exception() is None:
+                        self.is_failing = False
+                        return attempt.result()
                 if first in done:
                     return first.result()
                 if not done:
-                    if len(attempts) == _MOST:
-                        _give_up(attempts.pop(1), close)
-                    attempts.append(asyncio.ensure_future(attempt()))
-                pause = reconnect_pause(self.term)
+                    if len(attempts) == _MAX_PARALLEL_ATTEMPTS:
+                        _abandon_attempt(attempts.pop(1), close)
+                    attempts.append(asyncio.ensure_future(open_connection()))
+                delay = reconnect_delay(self.term)
         finally:
-            for one in attempts:
-                _give_up(one, close)
+            for attempt in attempts:
+                _abandon_attempt(attempt, close)
 
 
-def _give_up(attempt: asyncio.Future[T], close: Callable[[T], None]) -> None:
+def _abandon_attempt(attempt: asyncio.Future[T], close: Callable[[T], None]) -> None:
+    """Cancel an attempt to connect, and close its connection if it has opened one all the same."""
     attempt.cancel()
     attempt.add_done_callback(partial(_close_if_open, close))
 

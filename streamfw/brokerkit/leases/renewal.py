@@ -1,11 +1,12 @@
-"""Renews the leases of a source's rows, in one statement; `term` has the times.
+"""Renews the leases of a source's rows, in one statement. `term.py` has the times.
 
 A row that could not be renewed is either locked and still ours (a handler's transaction, or another session), or lost.
 If a lease ends by our clock, the row is lost as well, because another process may have it.
 
-An outage that outlasts the leases is often one of all processes. So a row whose handler has begun stays open, and is
-renewed afterwards if it still has our token. Each process that has seen such an outage waits for those renewals before
-it claims. A row in a lane cannot stay, because its handler would overlap another one if only we were cut off.
+An outage that outlasts the leases is often one of all processes. So a row whose handler has started stays in flight,
+and is renewed afterwards if it still has our token. Each process that has seen such an outage waits for those renewals
+before it claims. A row in a lane (of an ordered key) cannot stay, because its handler would overlap another one if only
+we were cut off.
 """
 
 from __future__ import annotations
@@ -19,193 +20,220 @@ from typing import Generic
 from streamfw.broker import Delivery, PumpControl
 from streamfw.brokerkit.leases.keeping import keep_renewing
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import Pause, Supervisor
+from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
 
-from .rows import Claim, HeldLeases, OpenRows, Row
-from .term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, retry_pause
+from .rows import Claim, LeaseStatements, OpenRows, Row
+from .term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, renewal_retry_delay
 
 
-class Outage:
-    """Tells until when claims wait after a long outage: `grace_until`, by the monotonic clock."""
+class OutageTracker:
+    """Tracks the outages of a source's server. After a long one, claims wait until `grace_until` (monotonic).
+
+    That gives all processes the time to renew their expired leases.
+    """
 
     def __init__(self, term: float) -> None:
         self._term = term
-        self._since = math.inf
+        self._started_at = math.inf  # infinite without an outage
         self.grace_until = -math.inf
         self.needs_probe = False
         """Whether a shared request has failed, so that the source has to reach the server before its next claim."""
 
-    def failed(self, sent: float) -> None:
-        """Note that a request has failed. The outage counts from when it was `sent`, whatever its timeout was."""
-        self._since = min(self._since, sent)
+    def record_failure(self, sent_at: float) -> None:
+        """Record that a request has failed. The outage counts from `sent_at`, whatever its timeout was."""
+        self._started_at = min(self._started_at, sent_at)
 
-    def ended(self) -> None:
-        """Note that the server was reached."""
-        self.answered(self._since)
-        self._since = math.inf
+    def record_recovery(self) -> None:
+        """Record that the server was reached."""
+        self.record_reply(self._started_at)
+        self._started_at = math.inf
 
-    def probed(self) -> None:
-        """Note that the source itself has reached the server."""
+    def record_probe(self) -> None:
+        """Record that the source itself has reached the server."""
         self.needs_probe = False
-        self.ended()
+        self.record_recovery()
 
-    def answered(self, sent: float) -> None:
-        """Note an answer, which may be all that shows an outage. Half a term is long: it may have begun earlier."""
+    def record_reply(self, sent_at: float) -> None:
+        """Record a reply. If it took more than half a term, start the grace period.
+
+        A slow reply may be all that shows an outage. Half a term is enough, because the outage may have begun earlier.
+        """
         now = time.monotonic()
-        if now - sent > self._term / 2:
+        if now - sent_at > self._term / 2:
             self.grace_until = now + grace_of(self._term)
 
 
 class Renewer(Generic[Row]):
-    """Renews open rows for `lease` seconds, their term. `lost` is called with lost deliveries, which are already
-    marked. `look` is called at least every `turn` seconds while there are any, and has to call `lose_lapsed`."""
+    """Renews the leases of a source's rows in flight, each time for `lease` seconds (their term).
+
+    `on_lost` is called with lost deliveries, which are already marked. `check_leases` is called at least every
+    `check_interval` seconds while rows are in flight, and has to call `lose_expired`.
+    """
 
     def __init__(
         self,
-        table: HeldLeases[Row],
-        out: OpenRows[Row],
+        table: LeaseStatements[Row],
+        in_flight: OpenRows[Row],
         lease: float,
-        lost: Callable[[Sequence[Row]], None],
-        look: Callable[[], None],
+        on_lost: Callable[[Sequence[Row]], None],
+        check_leases: Callable[[], None],
     ) -> None:
         self._table = table
-        self._out = out
+        self._in_flight = in_flight
         self._lease = lease
-        self._lost = lost
-        self._look = look
+        self._on_lost = on_lost
+        self._check_leases = check_leases
         self.trouble = Trouble(table.log, "renewing leases")
-        self.outage = Outage(lease)
-        self.lapsed: list[Row] = []
-        """Rows that stay open during an outage, although their leases have ended."""
+        self.outage = OutageTracker(lease)
+        self.expired_in_flight: list[Row] = []
+        """Rows that stay in flight during an outage, although their leases have ended."""
         self.settling: Callable[[], Sequence[Delivery]] = tuple
         """Returns the deliveries whose outcomes are being written."""
-        self._margin = (1 - VALID_FOR) * lease
-        self.turn = max(0.1, lease / 10)
-        self._valid_until = math.inf
-        self._looked_at = time.monotonic()
-        self._sent = math.inf  # when the renewal that is under way began
-        self._tasks = Supervisor()
+        self._safety_margin = (1 - VALID_FOR) * lease  # seconds before its end at which a lease is given up
+        self.check_interval = max(0.1, lease / 10)  # seconds
+        self._valid_until = math.inf  # monotonic time until which the pump may start handlers without another check
+        self._checked_at = time.monotonic()  # monotonic time of the last check of the leases
+        self._renewal_sent_at = math.inf  # infinite while no renewal is under way
+        self._tasks = Supervisor()  # replaced by `start`
 
     def start(self, owner: Supervisor) -> None:
-        """Start."""
-        self._look()
+        """Start the task that renews leases, and the one that checks them for expiry."""
+        self._check_leases()
         tasks = owner.child()
         self._tasks = tasks
-        keep_renewing(tasks, "leases", self._renewing, self._lease, self.trouble)
-        tasks.repeat("watching leases", self._watch, retry=retry_pause(self._lease))
+        keep_renewing(tasks, "leases", self._renew_and_schedule, self._lease, self.trouble)
+        tasks.repeat("watching leases", self._watch_expiry, retry=renewal_retry_delay(self._lease))
 
     async def close(self) -> None:
         """Stop renewing."""
         await self._tasks.close()
 
-    def check(self) -> None:
-        """Look before a claim if no timer has, because the source was idle or the event loop blocked."""
-        if not self._out.rows:
-            self._looked_at = time.monotonic()
+    def check_if_overdue(self) -> None:
+        """Check the leases before a claim if no timer has, because the source was idle or the event loop blocked."""
+        if not self._in_flight.rows:
+            self._checked_at = time.monotonic()
         if time.monotonic() > self._valid_until:
-            self._look()
+            self._check_leases()
 
     def warn_if_late(self, source: object) -> None:
-        """Log if the last look is much too long ago."""
-        if (gap := time.monotonic() - self._looked_at) > 3 * self.turn and self._out.rows:
+        """Log a warning if the last check of the leases is more than three intervals ago."""
+        if (gap := time.monotonic() - self._checked_at) > 3 * self.check_interval and self._in_flight.rows:
             text = (
                 "%r: the event loop was blocked, or the process suspended, for %.1f s; the watchdog names the handler"
             )
             self._table.log.warning(text, source, gap)
 
-    def lose_lapsed(self, pump: PumpControl, by_lease: bool = True, until: float = math.inf) -> None:
-        """Lose rows whose lease has ended by our clock. The pump may start the rest for two turns, or `until`."""
+    def lose_expired(self, pump: PumpControl, has_leases: bool = True, until: float = math.inf) -> None:
+        """Lose the rows whose lease has expired by our clock, and tell the pump how long it may start the others.
+
+        That is two check intervals, or less if a lease expires earlier or the monotonic time `until` comes first.
+        """
         # Not loop time, which uvloop does not update within an iteration.
         now = time.monotonic()
-        self._looked_at = now
-        if by_lease:
-            self._lose_overdue(pump, now + self._margin)
-            until = min(until, self._out.soonest(after=now + self._margin) - self._margin)
-        self._valid_until = min(now + 2 * self.turn, until)
-        pump.claims_valid_for(self._valid_until - now, self._look)
+        self._checked_at = now
+        if has_leases:
+            self._lose_overdue(pump, now + self._safety_margin)
+            until = min(until, self._in_flight.earliest_expiry(after=now + self._safety_margin) - self._safety_margin)
+        self._valid_until = min(now + 2 * self.check_interval, until)
+        pump.claims_valid_for(self._valid_until - now, self._check_leases)
 
-    def _lose_overdue(self, pump: PumpControl, by: float) -> None:
-        overdue = self._out.overdue(by)
-        self.lapsed = []
+    def _lose_overdue(self, pump: PumpControl, deadline: float) -> None:
+        """Lose the rows whose lease ends before `deadline`.
+
+        During an outage, started rows without a lane stay in flight.
+        """
+        overdue = self._in_flight.overdue(deadline)
+        self.expired_in_flight = []
         if overdue and (self.trouble.text or self._is_slow):
-            queued = set(map(id, pump.not_yet_begun()))
-            stay = set(map(id, (*pump.at_work(), *self.settling()))) - queued
-            self.lapsed = [row for row in overdue if row.lane is None and id(row) in stay]
-            overdue = [row for row in overdue if row.lane is not None or id(row) not in stay]
+            unstarted = set(map(id, pump.not_yet_begun()))
+            started = set(map(id, (*pump.at_work(), *self.settling()))) - unstarted
+            self.expired_in_flight = [row for row in overdue if row.lane is None and id(row) in started]
+            overdue = [row for row in overdue if row.lane is not None or id(row) not in started]
         if overdue:
-            self._lost(self._out.lose(overdue))
+            self._on_lost(self._in_flight.lose(overdue))
 
     @property
     def _is_slow(self) -> bool:
         """Whether a renewal is under way, and the next one is due already."""
-        return time.monotonic() - self._sent > RENEW_AFTER * self._lease
+        return time.monotonic() - self._renewal_sent_at > RENEW_AFTER * self._lease
 
-    async def _any_rows(self) -> None:
-        if not self._out.rows:
-            self._out.added.clear()
-            await self._out.added.wait()
+    async def _wait_for_rows(self) -> None:
+        if not self._in_flight.rows:
+            self._in_flight.added.clear()
+            await self._in_flight.added.wait()
 
-    async def _renewing(self) -> Pause:
-        pause = RENEW_AFTER * self._lease
-        if not self._out.rows and not self.trouble.text:
-            await self._any_rows()
-            return pause
-        sent = time.monotonic()
-        self._sent = sent
+    async def _renew_and_schedule(self) -> StepResult:
+        """Renew once, or wait for rows if there are none. Return the seconds until the next renewal."""
+        interval = RENEW_AFTER * self._lease
+        if not self._in_flight.rows and not self.trouble.text:
+            await self._wait_for_rows()
+            return interval
+        sent_at = time.monotonic()
+        self._renewal_sent_at = sent_at
         try:
-            has_all = await self.renew()
+            renewed_all = await self.renew()
             if self._is_slow:  # by our clock, the new leases count from before the wait
-                has_all = await self.renew()
+                renewed_all = await self.renew()
         except BrokerError:
-            self.outage.failed(sent)
+            self.outage.record_failure(sent_at)
             raise
         finally:
-            self._sent = math.inf
-        self.outage.answered(sent)
-        self.outage.ended()
+            self._renewal_sent_at = math.inf
+        self.outage.record_reply(sent_at)
+        self.outage.record_recovery()
         now = time.monotonic()
-        due = self._out.soonest(after=now + self._lease - pause) - self._lease + pause
-        return min(pause if has_all else pause / 2, due - now)
+        next_due_at = self._in_flight.earliest_expiry(after=now + self._lease - interval) - self._lease + interval
+        return min(interval if renewed_all else interval / 2, next_due_at - now)
 
     async def renew(self) -> bool:
         """Renew the leases that are due, and those that are half-way there. Return False if some rows may be locked."""
-        sent = asyncio.get_running_loop().time()
-        old = self._ending_before(sent + (1 - RENEW_AFTER / 2) * self._lease)
-        if not old and not self.trouble.text:  # otherwise the rows were lost in an outage, which may still last
+        sent_at = asyncio.get_running_loop().time()
+        due_rows = self._expiring_before(sent_at + (1 - RENEW_AFTER / 2) * self._lease)
+        if not due_rows and not self.trouble.text:  # otherwise the rows were lost in an outage, which may still last
             return True
-        renewed = await self._table.renew(old)
-        claims = {token: Claim(token, sent + self._lease) for token in {d.claim.token for d in old}}
-        for delivery in old:
-            if delivery.id in renewed:
+        renewed_ids = await self._table.renew(due_rows)
+        claims = {token: Claim(token, sent_at + self._lease) for token in {row.claim.token for row in due_rows}}
+        for delivery in due_rows:
+            if delivery.id in renewed_ids:
                 delivery.claim = claims[delivery.claim.token]
-        missing = [d for d in old if d.id not in renewed and self._out.rows.get(d.id) is d]
+        missing = [row for row in due_rows if row.id not in renewed_ids and self._in_flight.rows.get(row.id) is row]
         if not missing:
             return True
         return await self._lose_unless_locked(missing)
 
-    def _ending_before(self, deadline: float) -> list[Row]:
+    def _expiring_before(self, deadline: float) -> list[Row]:
         """Return the rows that need a lease beyond `deadline`, and lack it."""
-        held = self._out.held
-        return [d for d in self._out.rows.values() if d.claim.leased and d.claim.until < deadline and d.id not in held]
+        locked_ids = self._in_flight.locked_ids
+        return [
+            row
+            for row in self._in_flight.rows.values()
+            if row.claim.leased and row.claim.until < deadline and row.id not in locked_ids
+        ]
 
     async def _lose_unless_locked(self, missing: Sequence[Row]) -> bool:
         """Lose the rows that a renewal has missed, unless they still have our token. Return False if some may."""
-        held = self._out.held
+        locked_ids = self._in_flight.locked_ids
         try:
             async with asyncio.timeout(longest_silence(self._lease)):
-                ours = await self._table.ours(missing)
-        except TimeoutError:  # `ours` waits for settlements, whose connections may stay silent for longer than a term
+                owned_ids = await self._table.find_owned(missing)
+        except TimeoutError:  # this query waits for settlements, whose connections may hang for longer than a term
             return False
-        lost = [d for d in missing if d.id not in ours and d.id not in held and self._out.rows.get(d.id) is d]
+        lost = [
+            row
+            for row in missing
+            if row.id not in owned_ids and row.id not in locked_ids and self._in_flight.rows.get(row.id) is row
+        ]
         if lost:
-            self._lost(self._out.lose(lost))
-        return not any(d.id in ours for d in missing)
+            self._on_lost(self._in_flight.lose(lost))
+        return not any(row.id in owned_ids for row in missing)
 
-    async def _watch(self) -> None:
-        """Look for lapsed leases in a separate task, because a renewal may hang on a dead connection for longer than a
-        lease."""
-        await self._any_rows()
-        left = self._valid_until - time.monotonic()
-        await asyncio.sleep(min(self.turn, left) if left > 0 else self.turn)
-        self._look()
+    async def _watch_expiry(self) -> None:
+        """Wait, and check for expired leases.
+
+        This is a separate task, because a renewal may hang on a dead connection for longer than a lease.
+        """
+        await self._wait_for_rows()
+        seconds_left = self._valid_until - time.monotonic()
+        await asyncio.sleep(min(self.check_interval, seconds_left) if seconds_left > 0 else self.check_interval)
+        self._check_leases()

@@ -1,4 +1,7 @@
-"""Claimed rows of a queue table, and the statements that the rules need for them."""
+"""The claimed rows of a source (`OpenRows`), and the statements that renew and check their leases.
+
+A claim writes a random *token* into its rows. Later statements change a row only if it still has that token.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,10 @@ from streamfw.brokerkit.urls import number
 from streamfw.contracts.leases import Claim, LeasedDelivery, RowId
 
 __all__ = [
-    "LONGEST",
-    "SHORTEST",
+    "MAX_LEASE_SECONDS",
+    "MIN_LEASE_SECONDS",
     "Claim",
-    "HeldLeases",
+    "LeaseStatements",
     "LeaseTable",
     "LeasedDelivery",
     "OpenRows",
@@ -29,19 +32,19 @@ __all__ = [
 ]
 
 Row = TypeVar("Row", bound="LeasedDelivery")
-_Row = TypeVar("_Row", bound="LeasedDelivery", contravariant=True)
+_Row_contra = TypeVar("_Row_contra", bound="LeasedDelivery", contravariant=True)
 Version = tuple[str, float | None]  # message id and timestamp
-# A renewal has a tenth of the term; see `term`.
-SHORTEST = 1.0
-LONGEST = 86400.0
-_MANY = 32  # open rows of one key
+# The bounds of the option ``lease``. A renewal has only a tenth of the term; see `term.py`.
+MIN_LEASE_SECONDS = 1.0
+MAX_LEASE_SECONDS = 86400.0
+_BUSY_KEY_ROWS = 32  # so many rows in flight make a key busy
 
 
-def lease_mistakes(lease: float, where: str) -> list[str]:
-    """Return what is wrong with a lease of `lease` seconds, or None. `where` begins the message."""
-    if isinstance(lease, int | float) and SHORTEST <= lease <= LONGEST:
+def lease_mistakes(lease: float, prefix: str) -> list[str]:
+    """Return what is wrong with a lease of `lease` seconds, or an empty list. `prefix` begins the message."""
+    if isinstance(lease, int | float) and MIN_LEASE_SECONDS <= lease <= MAX_LEASE_SECONDS:
         return []
-    return [f"{where}{lease!r}): seconds from {number(SHORTEST)} to {number(LONGEST)} are needed"]
+    return [f"{prefix}{lease!r}): seconds from {number(MIN_LEASE_SECONDS)} to {number(MAX_LEASE_SECONDS)} are needed"]
 
 
 def new_token() -> int:
@@ -49,48 +52,50 @@ def new_token() -> int:
     return secrets.randbits(62) | 1
 
 
-class HeldLeases(Protocol[_Row]):
+class LeaseStatements(Protocol[_Row_contra]):
     """The statements of one source. They raise `BrokerError`, and change a row only if it has its claim's token."""
 
     log: Logger
 
-    async def renew(self, rows: Sequence[_Row]) -> Collection[RowId]:
+    async def renew(self, rows: Sequence[_Row_contra]) -> Collection[RowId]:
         """Extend the leases of rows that are not locked, and return their ids. Without rows, only reach the server."""
 
-    async def ours(self, rows: Sequence[_Row]) -> Collection[RowId]:
+    async def find_owned(self, rows: Sequence[_Row_contra]) -> Collection[RowId]:
         """Return the ids of rows that still have their token, after any settlement that is under way."""
 
-    async def mark(self, row: _Row, recovered: int) -> None:
+    async def store_recovered(self, row: _Row_contra, recovered: int) -> None:
         """Store how often a row was recovered."""
 
 
-class LeaseTable(HeldLeases[_Row], Protocol):
+class LeaseTable(LeaseStatements[_Row_contra], Protocol):
     """The further statements of a source whose messages are rows."""
 
-    async def store_attempts(self, rows: Sequence[_Row]) -> None:
+    async def store_attempts(self, rows: Sequence[_Row_contra]) -> None:
         """Store `Delivery.attempt`."""
 
-    async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+    async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
         """Remove these versions, whatever their token. Return their number, and the ids of those that stay: locked
         rows, and rows whose new lease is what holds their key."""
 
 
 class OpenRows(Generic[Row]):
-    """The open deliveries of a source.
+    """The deliveries of a source that are claimed and not yet settled.
 
-    `held`: rows that a handler's own transaction has locked. They need no lease. `added`: set by `add`.
+    - `rows`: all of them, by id.
+    - `locked_ids`: the ids of rows that a handler's own transaction has locked. They need no lease.
+    - `added`: an event that `add` sets.
     """
 
-    __slots__ = ("added", "held", "rows")
+    __slots__ = ("added", "locked_ids", "rows")
 
     def __init__(self) -> None:
         self.rows: dict[RowId, Row] = {}
-        self.held: set[RowId] = set()
+        self.locked_ids: set[RowId] = set()
         self.added = asyncio.Event()
 
     def add(self, deliveries: Iterable[Row]) -> None:
         """Add claimed rows."""
-        self.rows.update({d.id: d for d in deliveries})
+        self.rows.update({row.id: row for row in deliveries})
         self.added.set()
 
     def remove(self, ids: Iterable[RowId]) -> None:
@@ -100,7 +105,7 @@ class OpenRows(Generic[Row]):
             pop(row_id, None)
 
     def lose(self, deliveries: Iterable[Row]) -> list[Row]:
-        """Remove rows and mark them as lost. Return those that were still open."""
+        """Remove rows and mark them as lost. Return those that were not lost before."""
         lost = []
         for delivery in deliveries:
             if self.rows.get(delivery.id) is delivery:
@@ -111,30 +116,39 @@ class OpenRows(Generic[Row]):
         return lost
 
     def lose_lanes(self, deliveries: Iterable[Row]) -> list[Row]:
-        """Lose the open rows in the lanes of these."""
-        lanes = {d.lane for d in deliveries} - {None}
-        return self.lose([d for d in self.rows.values() if d.lane in lanes])
+        """Lose all rows in flight that share a lane with one of these, and return them."""
+        lanes = {row.lane for row in deliveries} - {None}
+        return self.lose([row for row in self.rows.values() if row.lane in lanes])
 
     def busy_keys(self, retried: Collection[RowId], batch: int | None = None) -> set[str | None]:
-        """Return the keys of which no more rows should be claimed: many are open, or some wait behind a retry."""
-        behind = Counter([d.key for d in self.rows.values() if d.id not in retried])
-        waiting = {self.rows[row_id].key for row_id in retried if row_id in self.rows}
-        many = max(_MANY, 2 * (batch or 1))
-        return {key for key, rows in behind.items() if key is not None and (rows >= many or key in waiting)}
+        """Return the keys of which no more rows should be claimed: many are in flight, or some wait behind a retry."""
+        row_counts = Counter([row.key for row in self.rows.values() if row.id not in retried])
+        retrying_keys = {self.rows[row_id].key for row_id in retried if row_id in self.rows}
+        busy_count = max(_BUSY_KEY_ROWS, 2 * (batch or 1))
+        return {
+            key
+            for key, count in row_counts.items()
+            if key is not None and (count >= busy_count or key in retrying_keys)
+        }
 
     def overdue(self, now: float) -> list[Row]:
-        """Return the rows whose lease has ended by our clock."""
-        return [d for d in self.rows.values() if d.claim.until < now and d.id not in self.held]
+        """Return the rows whose lease has ended by our clock, without those that a handler's transaction has locked."""
+        return [row for row in self.rows.values() if row.claim.until < now and row.id not in self.locked_ids]
 
     def unrenewed(self, now: float) -> list[Row]:
-        """Return `overdue` rows, and also held ones. If a transaction breaks, its rows are free while they are open."""
-        return [d for d in self.rows.values() if d.claim.until < now and d.claim.leased]
+        """Return the leased rows whose lease has ended, also those that a handler's transaction has locked.
 
-    def soonest(self, after: float = -math.inf) -> float:
+        If such a transaction breaks, its rows are free in the table although they are still in flight here.
+        """
+        return [row for row in self.rows.values() if row.claim.until < now and row.claim.leased]
+
+    def earliest_expiry(self, after: float = -math.inf) -> float:
         """Return when the first lease ends by our clock, of those that do not end before `after`."""
-        ends = [d.claim.until for d in self.rows.values() if d.claim.until >= after and d.id not in self.held]
-        return min(ends, default=math.inf)
+        expiries = [
+            row.claim.until for row in self.rows.values() if row.claim.until >= after and row.id not in self.locked_ids
+        ]
+        return min(expiries, default=math.inf)
 
     def tokens(self) -> list[int]:
-        """Return the tokens of all open rows."""
-        return list({d.claim.token for d in self.rows.values()})
+        """Return the tokens of all rows in flight."""
+        return list({row.claim.token for row in self.rows.values()})

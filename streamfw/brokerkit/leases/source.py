@@ -1,7 +1,12 @@
 """The base of every source whose messages are claimed rows.
 
 While claims return rows, the source goes on claiming. After an empty claim it waits for `wake`, for the next due time,
-or for its poll. A back end supplies a `Table` and its `Claims`, and may decide by itself when to claim (`_may_claim`).
+or for its poll. A back end supplies a `TableStatements` and its `Claims`, and may decide by itself when to claim
+(`_may_claim`).
+
+The *pump* is the subscriber's loop, which calls `fetch` and `settle`. A *lane* is the rows of one key, which run in
+order. A *suspect* is a row that may have crashed its process, and runs alone. A row is *lost* if its claim has ended
+too early.
 """
 
 from __future__ import annotations
@@ -13,93 +18,95 @@ from contextlib import suppress
 from typing import Generic, Protocol, cast
 
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
-from streamfw.brokerkit.polls import Polls
+from streamfw.brokerkit.polls import PollInterval
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.outcome import RELEASE
 from streamfw.util.cancellation import to_its_end
 
-from .attempts import Attempts
+from .attempts import AttemptWriter
 from .candidate import Candidate
 from .claims import Claimed, Claims
-from .due import DueRows, claimable
-from .failures import Failures
+from .due import DueRowReader, find_claimable_rows
+from .failures import FailureRate
 from .lost_rows import LostRows
-from .outcomes import Outcomes
-from .put_back import PutBack
+from .outcomes import OutcomeWriter
+from .put_back import RequeueBuffer
 from .reconnection import Reconnection
 from .renewal import Renewer
 from .rows import OpenRows, Row, RowId
-from .suspects import Isolation, Neighbour
-from .table import Ending, Table
-from .timing import Timing
-from .waiters import ASK_AGAIN
+from .suspects import Neighbour, RowIsolation
+from .table import RowUpdate, TableStatements
+from .timing import ClaimState
+from .waiters import LOCK_POLL_SECONDS
 
 # Seconds that closing may take if the server does not answer.
-CLOSING = 4.0
-_KEEP_PLACE = 0.25  # seconds between two calls of `PumpControl.reserve_workers`
+CLOSE_TIMEOUT_SECONDS = 4.0
+_RESERVE_AGAIN_SECONDS = 0.25  # between two calls of `PumpControl.reserve_workers`
 
 
-def pause_without_worker(since_claim: float) -> float:
-    """Return the seconds that a source without an idle worker leaves new messages to others, until it looks again.
+def delay_without_worker(seconds_since_claim: float) -> float:
+    """Return the seconds that a source without an idle worker leaves new messages to others, until it checks again.
 
     A worker that begins to fill a batch does not call `on_idle`, so the source cannot wait for that call alone.
     """
-    return min(0.25, max(0.001, since_claim))
+    return min(0.25, max(0.001, seconds_since_claim))
 
 
-class Home(Protocol):
+class SourceOwner(Protocol):
     """The parts of a connection that these sources use."""
 
     closed: bool
 
-    def available(self, queue: str) -> None:
-        """Wake the other subscribers of a queue, because messages were given back."""
+    def notify_available(self, queue: str) -> None:
+        """Wake the other subscribers of a queue, because messages were released."""
 
-    def forget(self, source: Neighbour) -> None:
-        """Note that a source was closed."""
+    def forget_source(self, source: Neighbour) -> None:
+        """Record that a source was closed."""
 
 
 class TableSource(Source, Generic[Row]):
     """One subscription to a table. A subclass sets `_claimer`. `lease` (see `term`) and `poll` are seconds."""
 
     _claimer: Claims[Row]
-    _holds_lanes = False
-    """Whether the open rows of a lane are what holds its key. Then they are lost together."""
-    _stores_pauses = False
-    """Whether the table can keep the pause and the attempt of a retry that waits in the process; see `put_back`."""
-    _due: DueRows | None = None
+    _rows_lock_their_key = False
+    """Whether only the claimed rows of a lane keep other processes from its key. Then they are lost together."""
+    _stores_delays = False
+    """Whether the table can store the delay and the attempt of a retry that waits in the process; see `requeue.py`."""
+    _due_reader: DueRowReader | None = None
     """Finds the rows that it should have claimed."""
     candidate: Candidate | None = None
 
-    def __init__(self, home: Home, subscription: Subscription, table: Table[Row], lease: float, poll: float) -> None:
-        self._home = home
+    def __init__(
+        self, owner: SourceOwner, subscription: Subscription, table: TableStatements[Row], lease: float, poll: float
+    ) -> None:
+        self._owner = owner
         self.subscription = subscription
         self._table = table
-        self._poll = poll
-        self.longest_poll = 1.3 * poll
-        self._polls = Polls(poll)
+        self._poll_seconds = poll
+        self.longest_poll = 1.3 * poll  # seconds, with the largest jitter
+        self._poll_interval = PollInterval(poll)
         self._is_polling = False  # no wake-up has caused the current claim
-        self.out: OpenRows[Row] = OpenRows()
-        self._outcomes = Outcomes(table, self.out, subscription.dead_letter is not None, self._free)
-        self._outcomes.ends_late = not subscription.transactional
-        self._renewer = Renewer(table, self.out, lease, self.lost, self._lose_what_lapsed)
-        self._attempts_of_retried = Attempts(table, supervisor_of(self))
-        self._chores = supervisor_of(self).child()  # these tasks end before the rows are given back
-        self._failures = Failures()
-        self._signal = asyncio.Event()
-        self._timing = Timing()
-        self._lost_rows: LostRows[Row] = LostRows(self._free)
-        self._renewer.settling = lambda: [one.delivery for one in self._lost_rows.settling]
-        self._broken_lanes: set[Hashable] = set()  # that have lost or returned rows since the last claim
-        self._put_back = PutBack(self._store)
+        self.in_flight: OpenRows[Row] = OpenRows()
+        self._outcomes = OutcomeWriter(table, self.in_flight, subscription.dead_letter is not None, self._on_row_free)
+        self._outcomes.accepts_late_success = not subscription.transactional
+        self._renewer = Renewer(table, self.in_flight, lease, self.drop_lost, self._check_leases)
+        self._attempt_writer = AttemptWriter(table, supervisor_of(self))
+        self._background_tasks = supervisor_of(self).child()  # these end before the rows are released
+        self._failure_rate = FailureRate()
+        self._wakeup = asyncio.Event()  # ends the wait in `_wait_for_wakeup`
+        self._timing = ClaimState()
+        self._lost_rows: LostRows[Row] = LostRows(self._on_row_free)
+        self._renewer.settling = lambda: [settlement.delivery for settlement in self._lost_rows.settling]
+        self._broken_lanes: set[Hashable] = set()  # lanes that have lost or returned rows since the last claim
+        self._requeue_buffer = RequeueBuffer(self._write_requeued)
         self._lease = lease
-        self._has_long_pause = False
-        self._poll_at = 0.0
-        self.isolation = Isolation(self, subscription, self.out, table, self._idle)
-        self._reconnection: Reconnection[Row] = Reconnection(self, table, self._lost_rows, self._dropped)
-        self._stopped = False
-        self._closed = False
+        self._has_long_delay = False  # a call of `_requeue_long_delays` is scheduled
+        self._poll_at = 0.0  # loop time of the next poll
+        self.isolation = RowIsolation(self, subscription, self.in_flight, table, self._wait_for_wakeup)
+        self._reconnection: Reconnection[Row] = Reconnection(self, table, self._lost_rows, self._on_dropped)
+        self._stopped = False  # no more claims; settling goes on
+        self._closed = False  # `close` was called
 
     @property
     def name(self) -> str:
@@ -111,51 +118,55 @@ class TableSource(Source, Generic[Row]):
         """The pump that handles the messages."""
         return self.subscription.pump
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start renewing. Called once by `Connection.open`."""
-        self._claimer.spared = self._spared
-        self._claimer.returned = self._wake_for_returned
-        self._claimer.slow = self._renewer.outage.answered
-        self._claimer.unanswered.tasks = self._chores
-        self._renewer.start(self._chores)
+        self._claimer.rows_to_skip = self._rows_to_skip
+        self._claimer.on_released = self._wake_for_returned
+        self._claimer.on_slow_claim = self._renewer.outage.record_reply
+        self._claimer.in_doubt.tasks = self._background_tasks
+        self._renewer.start(self._background_tasks)
 
     # ------------------------------------------------------------------ fetch
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
+        """Claim until there are rows, and return them. Return nothing once the source is stopped."""
         self._check_open()
         while not self._stopped:
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
-                batch = await self._step_on_known_server(limit, max_bytes)
+                batch = await self._fetch_step(limit, max_bytes)
             except BrokerError:
                 self._check_open()  # closing may have cut the statement off
-                self._renewer.outage.failed(began)
+                self._renewer.outage.record_failure(started_at)
                 raise
             if batch:
                 return batch
             self._check_open()
         return ()
 
-    async def _step_on_known_server(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
+    async def _fetch_step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
+        """Take one step towards a batch.
+
+        After a reconnection, start over first, and undo a claim that it overlapped.
+        """
         reconnection = self._reconnection
         if reconnection.is_pending:
             await reconnection.start_over(self._register)
             self._timing.want_claim()
-        elif reconnection.foreign and reconnection.awaits_handlers():
-            await self._idle(asyncio.get_running_loop().time() + self._poll)
+        elif reconnection.awaited_ids and reconnection.awaits_handlers():
+            await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
         else:
-            batch = await self._step(limit, max_bytes)
+            batch = await self._claim_or_wait(limit, max_bytes)
             if not self._reconnection.is_pending:
                 return batch
-            await reconnection.take_back(cast("Sequence[Row]", batch))
+            await reconnection.undo_claim(cast("Sequence[Row]", batch))
         return ()
 
-    async def _step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
+    async def _claim_or_wait(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Claim at most once, or wait for something to claim. Return nothing if the caller should try again."""
         if self.isolation.waiting:
             return await self._deliver_suspects()
-        if await self._was_held_up():
+        if await self._wait_if_blocked():
             return ()
         self._broken_lanes.clear()
         if not await self._may_claim():
@@ -165,65 +176,74 @@ class TableSource(Source, Generic[Row]):
             return ()
         return await self._claim_for_pump(limit, max_bytes)
 
-    async def _was_held_up(self) -> bool:
-        """Wait for a suspect that runs alone, for the grace after an outage, or for a worker while claims are cautious.
-        Return False if none of these prevents a claim."""
+    async def _wait_if_blocked(self) -> bool:
+        """Wait if something prevents a claim, and return whether the caller must check again instead of claiming.
+
+        That is a suspect that runs alone, the grace period after an outage, or a lack of workers in a crash recovery.
+        """
         loop = asyncio.get_running_loop()
         if self.isolation.current is not None or self.subscription.pump.solo.owner is not None:
-            if await self.isolation.wait_over():
+            if await self.isolation.wait_until_over():
                 self._timing.want_claim()
             return True
 
         outage = self._renewer.outage
         if outage.needs_probe:
             await self._table.renew([])
-            outage.probed()
-        if (grace := outage.grace_until - time.monotonic()) > 0:
-            await self._idle(loop.time() + grace)
+            outage.record_probe()
+        if (grace_seconds := outage.grace_until - time.monotonic()) > 0:
+            await self._wait_for_wakeup(loop.time() + grace_seconds)
             return True
 
-        if not self._claimer.full:
-            return self._claimer.cautious and await self._waited_for_template()
-        until = loop.time() + self._poll
-        await self._idle(until)
+        if not self._claimer.is_full:
+            return self._claimer.in_crash_recovery and await self._wait_for_template_worker()
+        until = loop.time() + self._poll_seconds
+        await self._wait_for_wakeup(until)
         # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle.
         was_woken = loop.time() < until
         return was_woken or self._stopped
 
-    async def _waited_for_template(self) -> bool:
-        """Wait a moment, unless the template has a worker for this subscription. A plain subscriber never waits."""
-        if self.pump.reserve_workers(self._signal.set):
+    async def _wait_for_template_worker(self) -> bool:
+        """Wait a moment, unless a worker is reserved for this subscription. Return whether it has waited.
+
+        The subscriptions of a template share their workers. A plain subscriber never waits.
+        """
+        if self.pump.reserve_workers(self._wakeup.set):
             return False
-        await self._idle(asyncio.get_running_loop().time() + _KEEP_PLACE)
+        await self._wait_for_wakeup(asyncio.get_running_loop().time() + _RESERVE_AGAIN_SECONDS)
         return True
 
     async def _claim_for_pump(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Claim once, and plan the next claim. Return the rows that may begin. Suspects wait in `isolation`."""
-        self._timing.claim_began(time.monotonic())
-        self._signal.clear()
-        self.isolation.claiming = True
+        """Claim once, and plan the next claim. Return the rows that may start. Suspects wait in `isolation`."""
+        self._timing.record_claim_start(time.monotonic())
+        self._wakeup.clear()
+        self.isolation.is_claiming = True
         try:
             claimed = await self._claim(limit, max_bytes)
             if self._broken_lanes:
-                await self._without_broken_lanes(claimed)
+                await self._release_broken_lanes(claimed)
         finally:
-            self.isolation.claiming = False
+            self.isolation.is_claiming = False
         if self._stopped and (claimed.deliveries or claimed.suspects):
-            await self._claimer.give_back([*claimed.deliveries, *claimed.suspects])
+            await self._claimer.release([*claimed.deliveries, *claimed.suspects])
             return ()
         self.isolation.waiting = claimed.suspects
         self.isolation.recovered = claimed.recovered
-        self._timing.claim_ended(claimed.some, claimed.last)
-        self._tell_candidate()
+        self._timing.record_claim_result(claimed.found_rows, claimed.is_last)
+        self._notify_candidate()
         await self._after_claim(claimed)
         if self._awaited_locks:
-            self.wake(ASK_AGAIN)
-        if claimed.deliveries and claimed.deliveries[0].claim.until - time.monotonic() < 2 * self._renewer.turn:
-            self._lose_what_lapsed()  # the answer was slow, so part of the lease has passed
+            self.wake(LOCK_POLL_SECONDS)
+        if (
+            claimed.deliveries
+            and claimed.deliveries[0].claim.until - time.monotonic() < 2 * self._renewer.check_interval
+        ):
+            self._check_leases()  # the reply was slow, so part of the lease has passed
         return claimed.deliveries
 
     @property
     def _awaited_locks(self) -> Collection[str]:
+        """The keys whose locks this subscription waits for."""
         return () if self.subscription.locks is None else self.subscription.locks.awaited
 
     @property
@@ -232,116 +252,128 @@ class TableSource(Source, Generic[Row]):
         return self.candidate is not None and self.candidate.has_others
 
     async def _leave_to_others(self) -> None:
-        """Wait for an idle worker."""
+        """Leave new rows to other processes: wait until a worker is idle, but only briefly."""
         self._timing.want_claim()
-        self.pump.on_idle = self._signal.set
-        pause = pause_without_worker(time.monotonic() - self._timing.claimed_at)
-        await self._idle(asyncio.get_running_loop().time() + pause)
+        self.pump.on_idle = self._wakeup.set
+        delay = delay_without_worker(time.monotonic() - self._timing.claimed_at)
+        await self._wait_for_wakeup(asyncio.get_running_loop().time() + delay)
 
     def has_messages(self) -> bool:
-        """See `Member.has_messages`."""
-        return bool(self.out.rows)
+        """Return whether any claimed rows are not settled yet."""
+        return bool(self.in_flight.rows)
 
     def keeps_failing(self) -> bool:
-        """See `Member.keeps_failing`."""
-        return self._failures.are_many(self.pump)
+        """Return whether more than a fifth of the latest messages have failed."""
+        return self._failure_rate.is_high(self.pump)
 
-    def has_room(self) -> bool:
-        """See `Member.has_room`."""
+    def has_capacity(self) -> bool:
+        """Return whether a claimed message would start at once."""
         return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
 
-    def occupied(self) -> float | None:
-        """See `Member.occupied`."""
-        if self.has_room() and not self._timing.claim_is_due:
+    def busy_since(self) -> float | None:
+        """Return None if it could start a message now. Otherwise the time of its last claim, or -1 for a backlog."""
+        if self.has_capacity() and not self._timing.claim_is_due:
             return None
         return self._timing.claimed_at if self._timing.is_caught_up else -1.0
 
-    def _tell_candidate(self) -> None:
+    def _notify_candidate(self) -> None:
+        """Let the leader election sample the load of this source."""
         if self.candidate is not None:
-            self.candidate.watch(self)
+            self.candidate.start_sampling(self)
 
     async def _may_claim(self) -> bool:
         """Return True if it is time for a claim. Otherwise wait for a change first."""
-        await self._end_what_was_lost()
+        await self._clean_up_lost_rows()
         now = asyncio.get_running_loop().time()
         if not self._timing.wants_claim and now < self._poll_at:
-            await self._idle(self._poll_at)
+            await self._wait_for_wakeup(self._poll_at)
             return False
         self._is_polling = not self._timing.wants_claim
-        self._poll_at = now + self._polls.pause(now)
+        self._poll_at = now + self._poll_interval.next_delay(now)
         return True
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
-        """Claim rows once, in the way of this form."""
+        """Claim rows once. A subclass may claim in another way."""
         return await self._claimer.claim(limit, max_bytes)
 
-    async def _without_broken_lanes(self, claimed: Claimed[Row]) -> None:
-        """A claim goes on with the keys of open rows. If those have left meanwhile, it must not overtake them."""
-        while early := [
+    async def _release_broken_lanes(self, claimed: Claimed[Row]) -> None:
+        """Remove the rows of broken lanes from `claimed`, and release them.
+
+        A claim continues the keys of rows in flight. If those were lost or requeued meanwhile, it must not overtake
+        them.
+        """
+        while overtaking := [
             row for row in (*claimed.deliveries, *claimed.suspects) if row.lane in self._broken_lanes - {None}
         ]:
-            lanes = {row.lane for row in early}
+            lanes = {row.lane for row in overtaking}
             claimed.deliveries = [row for row in claimed.deliveries if row.lane not in lanes]
             claimed.suspects = [row for row in claimed.suspects if row.lane not in lanes]
             with suppress(BrokerError):
-                await self._claimer.give_back_or_abandon(early)
+                await self._claimer.release_or_abandon(overtaking)
 
     async def _after_claim(self, claimed: Claimed[Row]) -> None:
         """Decide when to claim again. Must not raise if there are rows."""
         if claimed.deliveries and self._is_polling:
-            self._polls.found(asyncio.get_running_loop().time())
-        if claimed.some:
+            self._poll_interval.record_hit(asyncio.get_running_loop().time())
+        if claimed.found_rows:
             self._timing.want_claim()
-        elif not self._timing.wants_claim and (seconds := await self._next_due()) is not None:
+        elif not self._timing.wants_claim and (seconds := await self._seconds_until_due()) is not None:
             self.wake(seconds)
 
-    async def _next_due(self) -> float | None:
+    async def _seconds_until_due(self) -> float | None:
         """Return the seconds until the next waiting row is due, or None."""
         return None
 
-    def _free(self, priority: int, row_id: RowId) -> None:
-        """Note that a row is available again, for claims that do not start at the first row."""
+    def _on_row_free(self, priority: int, row_id: RowId) -> None:
+        """Record that a row is available again, for claims that do not start at the first row."""
 
-    async def _end_what_was_lost(self) -> None:
+    async def _clean_up_lost_rows(self) -> None:
         """Before the next claim, handle lost rows: remove those that were handled, and return the attempt of those
-        whose handler never began. Both happen only if no other process has them by now."""
-        self._renewer.check()
-        if self._lost_rows.unbegun or self._lost_rows.interrupted or self._claimer.abandoned:
-            await self._lost_rows.give_back(self._claimer, self.pump)
-        if self._outcomes.late:
-            await self._outcomes.late.end_if_due()
-        await self._store_put_back()
+        whose handler never started. Both happen only if no other process has them by now.
+        """
+        self._renewer.check_if_overdue()
+        if self._lost_rows.unstarted or self._lost_rows.interrupted or self._claimer.abandoned:
+            await self._lost_rows.release_finished(self._claimer, self.pump)
+        if self._outcomes.late_successes:
+            await self._outcomes.late_successes.remove_if_due()
+        await self._flush_requeued()
 
-    def _spared(self) -> Mapping[RowId, str | None]:
-        """See `Claims.spared`: rows without a lease that this process has handled, or still handles."""
-        self._renewer.check()
-        lapsed = {row.id: row.key for row in self._renewer.lapsed if self.out.rows.get(row.id) is row}
+    def _rows_to_skip(self) -> Mapping[RowId, str | None]:
+        """Return the rows that the next claim must skip, although they look free in the table.
+
+        Their lease has expired, but this process has handled them or still does, so a claim would run them twice. Each
+        id maps to the key that an ordered claim must also skip, or to None.
+        """
+        self._renewer.check_if_overdue()
+        expired = {row.id: row.key for row in self._renewer.expired_in_flight if self.in_flight.rows.get(row.id) is row}
         if self.subscription.transactional:
-            lapsed |= {row.id: row.key for row in self.out.unrenewed(time.monotonic())}
-        return dict.fromkeys(self._outcomes.late) | self._lost_rows.spared(self.pump) | lapsed
+            # An open transaction replaces the lease of its rows, so they are not renewed. A rollback frees them.
+            expired |= {row.id: row.key for row in self.in_flight.unrenewed(time.monotonic())}
+        return dict.fromkeys(self._outcomes.late_successes) | self._lost_rows.rows_to_skip(self.pump) | expired
 
     async def _deliver_suspects(self) -> Sequence[Delivery]:
+        """Return the waiting suspects once they may run alone. If they cannot, release them and return nothing."""
         suspects = self.isolation.waiting
         if delivered := await self.isolation.deliver():
             return delivered
         self._timing.want_claim()
         try:
-            await self._claimer.give_back_or_abandon(suspects)
+            await self._claimer.release_or_abandon(suspects)
         finally:
             self.isolation.waiting = []
         return ()
 
-    async def _idle(self, until: float) -> None:
-        timer = asyncio.get_running_loop().call_at(until, self._signal.set)
+    async def _wait_for_wakeup(self, until: float) -> None:
+        """Wait for a wake-up, at most until the loop time `until`."""
+        timer = asyncio.get_running_loop().call_at(until, self._wakeup.set)
         try:
-            await self._signal.wait()
+            await self._wakeup.wait()
         finally:
             timer.cancel()
-            self._signal.clear()
+            self._wakeup.clear()
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Look for rows, now or in `after` seconds. `rescan`: they may be before the point where claims start to
-        look."""
+        """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the position where claims start."""
         if after > 0:  # 1 ms more, because a timer may fire slightly early
             self._poll_at = min(self._poll_at, asyncio.get_running_loop().time() + after + 0.001)
         else:
@@ -349,16 +381,16 @@ class TableSource(Source, Generic[Row]):
         self._timing_changed()
 
     def _timing_changed(self) -> None:
-        self._tell_candidate()
-        self._signal.set()
+        self._notify_candidate()
+        self._wakeup.set()
 
-    # --------------------------------------------------------------- put back
+    # ---------------------------------------------------------------- requeue
 
-    def put_back(self, taken: Sequence[Waiting]) -> None:
+    def requeue(self, taken: Sequence[Waiting]) -> None:
         """Return messages that have left the pump to the table, before the next claim."""
         if taken:
-            self._put_back.add(taken)
-            self._break_lanes([one.delivery for one in taken])
+            self._requeue_buffer.add(taken)
+            self._break_lanes([waiting.delivery for waiting in taken])
             self.wake()
 
     def _break_lanes(self, deliveries: Sequence[Delivery]) -> None:
@@ -368,177 +400,186 @@ class TableSource(Source, Generic[Row]):
         for suspect in self.isolation.waiting:
             suspect.lost = suspect.lost or suspect.lane in lanes
 
-    async def _store(self, endings: Sequence[Ending[Row]]) -> None:
-        await self._outcomes.end(endings)
+    async def _write_requeued(self, updates: Sequence[RowUpdate[Row]]) -> None:
+        await self._outcomes.apply_updates(updates)
 
-    async def _store_put_back(self) -> None:
-        if await self._put_back.store():
+    async def _flush_requeued(self) -> None:
+        if await self._requeue_buffer.store():
             self._after_settling()
             self._wake_for_returned()
 
-    def _crowded(self) -> None:
-        """Put all waiting messages back soon. For `PumpControl.on_crowded`."""
-        asyncio.get_running_loop().call_soon(self._make_room)
+    def _on_buffer_full(self) -> None:
+        """Requeue all waiting messages soon. For `PumpControl.on_crowded`."""
+        asyncio.get_running_loop().call_soon(self._requeue_all_waiting)
 
-    def _make_room(self) -> None:
+    def _requeue_all_waiting(self) -> None:
         if not self._stopped:
-            self.put_back(self.pump.take_waiting(lambda _: True, for_room=True))
+            self.requeue(self.pump.take_waiting(lambda _: True, for_room=True))
 
-    def _put_long_pauses_back(self) -> None:
-        self._has_long_pause = False
+    def _requeue_long_delays(self) -> None:
+        """Requeue the retries whose delay is longer than a lease, because a crash would cut it short."""
+        self._has_long_delay = False
         if not self._stopped:
-            self.put_back(self.pump.take_waiting(lambda delivery: self.pump.pause_left(delivery) > self._lease))
+            self.requeue(self.pump.take_waiting(lambda delivery: self.pump.pause_left(delivery) > self._lease))
 
     # ------------------------------------------------------------------- loss
 
-    def _lose_what_lapsed(self) -> None:
+    def _check_leases(self) -> None:
         self._renewer.warn_if_late(self.subscription)
-        self._renewer.lose_lapsed(self.pump)
+        self._renewer.lose_expired(self.pump)
 
-    def lost(self, deliveries: Sequence[Row]) -> None:
-        """Drop lost rows from the queue, so that no handler starts with them."""
+    def drop_lost(self, deliveries: Sequence[Row]) -> None:
+        """Drop lost rows from the pump's buffer, so that no handler starts with them."""
         if not deliveries:
             return
-        if self._holds_lanes:
+        if self._rows_lock_their_key:
             self._broken_lanes.update([row.lane for row in deliveries])
-            neighbours = self.out.lose_lanes(deliveries)
-            self._lost_rows.interrupt(neighbours, self.pump)
-            deliveries = [*deliveries, *neighbours]
+            same_lane = self.in_flight.lose_lanes(deliveries)
+            self._lost_rows.add_interrupted(same_lane, self.pump)
+            deliveries = [*deliveries, *same_lane]
         self._table.log.warning("%r: the lease of %d messages in work has ended", self.subscription, len(deliveries))
-        self._outcomes.any_lost = True
+        self._outcomes.has_lost_rows = True
         self._after_settling()
         self.pump.hold()
         dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
-        self._lost_rows.maybe_at_work += deliveries
-        self._dropped(dropped)
+        self._lost_rows.maybe_running += deliveries
+        self._on_dropped(dropped)
 
-    def _dropped(self, deliveries: Sequence[Row]) -> None:
-        """Note rows that were lost before their handlers began."""
-        self._lost_rows.add_unbegun(deliveries)
+    def _on_dropped(self, deliveries: Sequence[Row]) -> None:
+        """Record rows that were lost before their handlers started."""
+        self._lost_rows.add_unstarted(deliveries)
 
     # ----------------------------------------------------------------- settle
 
     def _after_settling(self) -> None:
         """Check whether an isolated suspect is settled, and whether a claim may continue."""
-        if self.isolation.settled() or self._claimer.cautious:
-            self._signal.set()
+        if self.isolation.end_if_settled() or self._claimer.in_crash_recovery:
+            self._wakeup.set()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`."""
+        """Write the outcomes, and wake the sources that can claim rows now. See `Source.settle`."""
         self._check_open()
         self._lost_rows.settling = settlements
         errors = await self._outcomes.settle(settlements)
         if self._lost_rows.interrupted:
-            self._lost_rows.no_longer_interrupted([one.delivery for one in settlements])
-        if self._outcomes.released:
-            self._break_lanes([one.delivery for one in settlements if one.outcome is RELEASE])
-        if self._claimer.expects_waiters and any(one.delivery.key is not None for one in settlements):
+            self._lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
+        if self._outcomes.has_released_rows:
+            self._break_lanes([settlement.delivery for settlement in settlements if settlement.outcome is RELEASE])
+        if self._claimer.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
             self.wake()  # a lock is free
-        self._note_settled()
+        self._record_settled()
         self._after_settling()
         self._wake_for_returned()
         return errors
 
-    def _note_settled(self) -> None:
+    def _record_settled(self) -> None:
+        """Record that a settlement is written. A lost row that claims have skipped for it may be free now."""
         self._lost_rows.settling = ()
-        if self._lost_rows.maybe_at_work:
+        if self._lost_rows.maybe_running:
             self.wake()
 
     def _wake_for_returned(self) -> None:
-        has_retries = self._outcomes.ready or self._outcomes.soonest is not None
-        leaves_to_others = self._outcomes.released or (self._stopped and has_retries)
-        if self._outcomes.ready:
-            self._outcomes.ready = False
+        """Plan a claim for the rows that settlements have returned to the queue.
+
+        Wake the other subscribers too if rows were released, or if this source has stopped and will not claim its
+        retries.
+        """
+        has_retries = self._outcomes.has_ready_rows or self._outcomes.next_due_seconds is not None
+        leaves_to_others = self._outcomes.has_released_rows or (self._stopped and has_retries)
+        if self._outcomes.has_ready_rows:
+            self._outcomes.has_ready_rows = False
             self.wake()
-        if self._outcomes.soonest is not None:
-            after = self._outcomes.soonest
-            self._outcomes.soonest = None
+        if self._outcomes.next_due_seconds is not None:
+            after = self._outcomes.next_due_seconds
+            self._outcomes.next_due_seconds = None
             self.wake(after)
         if leaves_to_others:
-            self._outcomes.released = False
-            self._home.available(self.name)
+            self._outcomes.has_released_rows = False
+            self._owner.notify_available(self.name)
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """See `Source.note_attempt`."""
-        self._attempts_of_retried.note(cast("Row", delivery))
-        if self._stores_pauses and not self._has_long_pause and self.pump.pause_left(delivery) > self._lease:
-            self._has_long_pause = True
-            asyncio.get_running_loop().call_soon(self._put_long_pauses_back)
+        """Store the attempt of a retry that waits in the process. Requeue it if its delay is longer than a lease."""
+        self._attempt_writer.record(cast("Row", delivery))
+        if self._stores_delays and not self._has_long_delay and self.pump.pause_left(delivery) > self._lease:
+            self._has_long_delay = True
+            asyncio.get_running_loop().call_soon(self._requeue_long_delays)
 
-    def settled(self, ids: Sequence[RowId]) -> None:
-        """Note that a handler's own transaction has ended these rows."""
-        self.out.remove(ids)
+    def record_committed(self, ids: Sequence[RowId]) -> None:
+        """Record that a handler's own transaction has settled these rows."""
+        self.in_flight.remove(ids)
         self._after_settling()
 
     async def commit_finished(self) -> None:
-        """See `Source.commit_finished`."""
-        await self.isolation.stand_aside()
+        """Wait until this source has no suspects, if those of another one are about to run alone."""
+        await self.isolation.wait_for_no_suspects()
 
     def belongs_to(self, connection: object) -> bool:
         """Return whether this connection has opened the source."""
-        return connection is self._home
+        return connection is self._owner
 
-    # -------------------------------------------------------------------- end
+    # ------------------------------------------------------------------- stop
 
     async def stop(self) -> None:
-        """See `Source.stop`. The result of a claim that is under way is given back."""
-        self._end()
+        """Stop claiming. The rows of a claim that is under way are released."""
+        self._stop_claiming()
 
-    def _end(self) -> None:
+    def _stop_claiming(self) -> None:
         self._stopped = True
-        self._tell_candidate()
+        self._notify_candidate()
         self.isolation.stop()
-        self._signal.set()
+        self._wakeup.set()
 
     async def flush(self, deadline: float) -> None:
         """See `Source.flush`."""
         self._check_open()
 
     async def close(self) -> None:
-        """See `Source.close`."""
+        """Stop the background tasks, release the rows in flight, and disconnect. Each wait has a timeout."""
         if self._closed:
             return
         self._closed = True
-        self._end()
-        self._home.forget(self)
-        deadline = asyncio.get_running_loop().time() + CLOSING  # before the pump's own, so that it still disconnects
+        self._stop_claiming()
+        self._owner.forget_source(self)
+        # Before the pump's own, so that it still disconnects.
+        deadline = asyncio.get_running_loop().time() + CLOSE_TIMEOUT_SECONDS
         try:
             try:
                 await to_its_end(self._stop_tasks())  # a task that survived would renew for ever
             finally:
                 self.isolation.close()
             async with asyncio.timeout_at(deadline):
-                await self._attempts_of_retried.close()
-                await self._give_back()
+                await self._attempt_writer.close()
+                await self._release_all()
         except (BrokerError, TimeoutError) as error:
             text = "%r: what is out could not be given back, its leases end by themselves: %s"
-            self._table.log.warning(text, self, str(error) or f"no answer within {CLOSING:g} s")
+            self._table.log.warning(text, self, str(error) or f"no answer within {CLOSE_TIMEOUT_SECONDS:g} s")
         finally:  # after a stall, the pump's deadline has passed too, and limits this step no more
-            await to_its_end(self._let_go())
+            await to_its_end(self._finish_closing())
 
-    async def _let_go(self) -> None:
-        """Disconnect, and end the remaining tasks. If this were interrupted, a session could keep its claims."""
+    async def _finish_closing(self) -> None:
+        """Disconnect, and stop the remaining tasks. If this were interrupted, a session could keep its claims."""
         try:
-            async with asyncio.timeout(CLOSING):
+            async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                 await self._disconnect()
         except TimeoutError:
-            self._table.log.warning("%r: disconnecting had no answer within %g s", self, CLOSING)
+            self._table.log.warning("%r: disconnecting had no answer within %g s", self, CLOSE_TIMEOUT_SECONDS)
         finally:
-            await supervisor_of(self).close(CLOSING)
+            await supervisor_of(self).close(CLOSE_TIMEOUT_SECONDS)
 
     async def _stop_tasks(self) -> None:
-        await self._chores.close()
+        await self._background_tasks.close()
 
-    async def _give_back(self) -> None:
+    async def _release_all(self) -> None:
+        """Return everything to the table: waiting retries, rows in flight, lost rows, and claims in doubt."""
         if self.subscription.ordered_by is not None:
-            self._put_back.add(self.pump.take_waiting(lambda _: True))
-        await self._store_put_back()
+            self._requeue_buffer.add(self.pump.take_waiting(lambda _: True))
+        await self._flush_requeued()
         # Rows that a handler's transaction has locked cannot be changed. Their lease expires.
-        if rows := [d for d in self.out.rows.values() if d.id not in self.out.held]:
-            await self._outcomes.give_back(rows, timeout=CLOSING / 2)
-            self._home.available(self.name)
-        await self._lost_rows.give_back(self._claimer, self.pump)
-        await self._claimer.unanswered.look()
+        if rows := [row for row in self.in_flight.rows.values() if row.id not in self.in_flight.locked_ids]:
+            await self._outcomes.release(rows, timeout=CLOSE_TIMEOUT_SECONDS / 2)
+            self._owner.notify_available(self.name)
+        await self._lost_rows.release_finished(self._claimer, self.pump)
+        await self._claimer.in_doubt.search()
 
     async def _disconnect(self) -> None:
         """Close the connections of this source. Never raises."""
@@ -547,21 +588,24 @@ class TableSource(Source, Generic[Row]):
         """See `Source.reopen`. Rows stay valid as long as their leases last."""
         self._check_open()
         await self._register()  # the server may be another one, after a restore or a failover
-        self._renewer.outage.probed()
+        self._renewer.outage.record_probe()
         self._timing.want_claim()
-        self._lose_what_lapsed()
+        self._check_leases()
 
-    def reconnected(self, is_another: bool) -> None:
-        """Note that a connection was replaced. `is_another`: the server is known to be another one, or restarted."""
-        self._reconnection.note(is_another)
+    def reconnected(self, is_another_server: bool) -> None:
+        """Record that a connection was replaced.
+
+        `is_another_server`: the server is known to be another one, or restarted.
+        """
+        self._reconnection.record(is_another_server)
         self.wake()
 
-    def waited(self, sent: float, answered: bool) -> None:
-        """Note that a request for this source and others has failed or was slow, so that it knows of the outage."""
-        if answered:
-            self._renewer.outage.answered(sent)
+    def record_shared_request(self, sent_at: float, got_reply: bool) -> None:
+        """Record that a request for this source and others has failed or was slow, so that it knows of the outage."""
+        if got_reply:
+            self._renewer.outage.record_reply(sent_at)
         else:
-            self._renewer.outage.failed(sent)
+            self._renewer.outage.record_failure(sent_at)
             self._renewer.outage.needs_probe = True
 
     async def _register(self) -> None:
@@ -572,31 +616,37 @@ class TableSource(Source, Generic[Row]):
         """See `Source.health`."""
         if self._closed:
             return Health(False, "closed")
-        if (renewing := self._renewer.trouble).text:
-            return Health(False, renewing.text, renewing.state)
+        if (renewal_trouble := self._renewer.trouble).text:
+            return Health(False, renewal_trouble.text, renewal_trouble.state)
         refusal = self._outcomes.trouble
         return Health(True) if refusal is None else Health(False, refusal, "blocked")
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`. A key with open rows here may rightly be passed over."""
-        if self._due is None or self._must_wait:
+        """Return the rows that this source should have claimed by now. See `Source.due_messages`.
+
+        With an ordering or a limit per key, the keys of rows in flight are left out, because a claim may rightly skip
+        them.
+        """
+        if self._due_reader is None or self._must_wait:
             return ()
-        spared = self._spared()
+        skipped_rows = self._rows_to_skip()
         permits = self.subscription.permits
-        passed: set[str | None] = set(self._awaited_locks)
+        skipped_keys: set[str | None] = set(self._awaited_locks)
         if self.subscription.ordered_by is not None or (permits is not None and permits.by_key):
-            passed = {*spared.values(), *[row.key for row in self.out.rows.values()]}
-        return await claimable(self._due, {*spared, *self.out.rows}, [key for key in passed if key is not None])
+            skipped_keys = {*skipped_rows.values(), *[row.key for row in self.in_flight.rows.values()]}
+        return await find_claimable_rows(
+            self._due_reader, {*skipped_rows, *self.in_flight.rows}, [key for key in skipped_keys if key is not None]
+        )
 
     @property
     def _must_wait(self) -> bool:
         """Whether it has a reason to claim nothing, even for an idle worker."""
-        if self.isolation.waiting or self.isolation.current is not None or self._reconnection.foreign:
+        if self.isolation.waiting or self.isolation.current is not None or self._reconnection.awaited_ids:
             return True
-        return self._claimer.full or self._renewer.outage.grace_until > time.monotonic()
+        return self._claimer.is_full or self._renewer.outage.grace_until > time.monotonic()
 
     def _check_open(self) -> None:
-        if self._closed or self._home.closed:
+        if self._closed or self._owner.closed:
             raise BrokerClosed(f"the source of {self.subscription!r} was closed")
 
     def __repr__(self) -> str:

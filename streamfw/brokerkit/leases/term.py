@@ -7,8 +7,9 @@ So the server stores a longer time, the *term*. Sources and their statements kno
 
 The owner gives up before the term ends, so its cancelled handlers have ended when another process takes over.
 
-The tenth for reconnecting has room for `retry_pause`, `reconnect_pause` and a renewal, whatever the timeouts of a
-connection are; see `pace`. The grace after a longer outage has room for at least twice as much.
+The tenth for reconnecting is enough for `renewal_retry_delay`, `reconnect_delay` and a renewal, whatever the timeouts
+of a connection are; see `renewal_timeouts.py`. The grace period after a longer outage is enough for at least twice as
+much.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ RENEW_AFTER: Final = 0.1
 """The part of a term between two renewals."""
 VALID_FOR: Final = 0.95
 """The part of a term for which a process relies on it."""
-PERMITS_LEASE: Final = 15.0
+PERMIT_LEASE_SECONDS: Final = 15.0
 """Seconds of an outage that the permits in a store survive."""
 
 
@@ -28,18 +29,18 @@ def term_of(lease: float) -> float:
     return lease / 0.75
 
 
-def retry_pause(term: float) -> float:
+def renewal_retry_delay(term: float) -> float:
     """Return the seconds after a failed renewal until the next one."""
     return min(1.0, term / 40)
 
 
-def reconnect_pause(term: float) -> float:
-    """Return the seconds between two attempts to connect that have no answer."""
-    return 2 * min(0.75, retry_pause(term))
+def reconnect_delay(term: float) -> float:
+    """Return the seconds between two attempts to connect that have no reply."""
+    return 2 * min(0.75, renewal_retry_delay(term))
 
 
 def longest_silence(term: float) -> float:
-    """Return the seconds that a renewal waits for its answer. The least still fits into the shortest term."""
+    """Return the seconds that a renewal waits for its reply. The minimum still fits into the shortest term."""
     return max(0.75, term / 4)
 
 

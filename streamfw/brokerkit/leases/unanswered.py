@@ -1,13 +1,12 @@
-"""Returns the rows of claims whose answer was lost.
+"""Releases the rows of claims that are *in doubt*: their reply was lost.
 
-Theory of operation
-    The server may have carried out such a claim. Its rows then have a lease and have used an attempt, although no
-    handler has seen them. So the source looks for them and gives them back, before its next claim: with an order, later
-    rows would otherwise overtake them or wait for their lease.
+The server may have carried out such a claim. Its rows then have a lease and have used an attempt, although no handler
+has seen them. So the source searches for them and releases them, before its next claim: with an ordering, later rows
+would otherwise overtake them or wait for their lease.
 
-    A look that finds nothing proves nothing, because the claim may still be on its way or wait for its commit. So looks
-    are repeated after growing pauses, and for the last time shortly before the lease ends. They have their own task,
-    because a source that has failed may pause for longer than that.
+A search that finds nothing proves nothing, because the claim may still be on its way or wait for its commit. So
+searches are repeated after growing delays, and for the last time shortly before the lease ends. They have their own
+task, because a source that has failed may back off for longer than that.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from logging import Logger
 from typing import Final, Protocol, runtime_checkable
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerClosed, BrokerError
 
 from .rows import Claim, Row
-from .term import RENEW_AFTER, retry_pause
+from .term import RENEW_AFTER, renewal_retry_delay
 
-_MOST: Final = 16  # claims. Each has had a look before the next one was sent
+_MAX_CLAIMS: Final = 16  # older ones are forgotten; each was searched for before the next one was sent
 
 
-def is_ending(claim: Claim, term: float) -> bool:
-    """Return whether it is time for the last look. Any owner that reaches the server has renewed its rows by then."""
+def is_about_to_expire(claim: Claim, term: float) -> bool:
+    """Return whether it is time for the last search. Any owner that reaches the server has renewed its rows by then."""
     return time.monotonic() >= claim.until - RENEW_AFTER * term
 
 
@@ -36,46 +35,51 @@ def is_ending(claim: Claim, term: float) -> bool:
 class FindsUnseen(Protocol[Row]):
     """A table whose claims write leases."""
 
-    async def unseen(self, claim: Claim) -> list[Row]:
-        """Return the rows that a claim without an answer has leased, complete enough to give them back."""
+    async def find_unseen(self, claim: Claim) -> list[Row]:
+        """Return the rows that a claim without a reply has leased, complete enough to release them."""
 
 
-class Unanswered:
-    """The claims of one source that had no answer. `give_back` returns the rows of one, and whether there were any.
+class InDoubtClaims:
+    """The claims of one source that had no reply. `release` releases the rows of one, and returns whether it had any.
 
-    A claim and a look must not overlap, so each holds `turn`.
+    A claim and a search must not overlap, so each holds `lock`.
     """
 
-    def __init__(self, give_back: Callable[[Claim], Awaitable[bool]], term: float, log: Logger) -> None:
-        self._give_back = give_back
+    def __init__(self, release: Callable[[Claim], Awaitable[bool]], term: float, log: Logger) -> None:
+        self._release = release
         self._term = term
         self._log = log
-        self.due: dict[Claim, float] = {}
-        """When to look for each, by the monotonic clock."""
-        self._pauses: dict[Claim, float] = {}
-        self.turn = asyncio.Lock()
+        self.search_at: dict[Claim, float] = {}
+        """When to search for the rows of each claim, by the monotonic clock."""
+        self._next_delays: dict[Claim, float] = {}
+        self.lock = asyncio.Lock()
         self.tasks = Supervisor()
         """A source replaces it with its own."""
 
-    def note(self, claim: Claim) -> None:
-        """Note that the answer to a claim was lost."""
-        self.due[claim] = 0.0
-        self._pauses[claim] = retry_pause(self._term)
-        self._forget(list(self.due)[:-_MOST])
-        pause = retry_pause(self._term)
-        self.tasks.repeat("looking for unanswered claims", self._look_in_turn, pause, first=pause, retry=pause)
+    def record(self, claim: Claim) -> None:
+        """Record that the reply to a claim was lost, and start searching for its rows in the background."""
+        self.search_at[claim] = 0.0
+        self._next_delays[claim] = renewal_retry_delay(self._term)
+        self._forget(list(self.search_at)[:-_MAX_CLAIMS])
+        interval = renewal_retry_delay(self._term)
+        self.tasks.repeat(
+            "looking for unanswered claims", self._search_with_lock, interval, first=interval, retry=interval
+        )
 
     def _forget(self, claims: Sequence[Claim]) -> None:
         for claim in claims:
-            self.due.pop(claim, None)
-            self._pauses.pop(claim, None)
+            self.search_at.pop(claim, None)
+            self._next_delays.pop(claim, None)
 
-    async def look(self) -> None:
-        """Look for the claims that are due. Raises a transient `BrokerError`, and they stay due."""
-        for claim in [claim for claim, due in self.due.items() if due <= time.monotonic()]:
-            is_last = bool(self.due.get(claim)) and is_ending(claim, self._term)
+    async def search(self) -> None:
+        """Search for the claims that are due, and release their rows.
+
+        After a transient `BrokerError`, they stay due.
+        """
+        for claim in [claim for claim, due_at in self.search_at.items() if due_at <= time.monotonic()]:
+            is_last = bool(self.search_at.get(claim)) and is_about_to_expire(claim, self._term)
             try:
-                is_last = await self._give_back(claim) or is_last
+                is_last = await self._release(claim) or is_last
             except BrokerError as error:
                 if error.transient or isinstance(error, BrokerClosed):
                     raise
@@ -83,17 +87,17 @@ class Unanswered:
                 is_last = True
             if is_last:
                 self._forget([claim])
-            elif claim in self.due:
-                self._look_later(claim)
+            elif claim in self.search_at:
+                self._schedule_search(claim)
 
-    def _look_later(self, claim: Claim) -> None:
-        due = time.monotonic() + self._pauses[claim]
-        self._pauses[claim] *= 4
-        if not is_ending(claim, self._term):
-            due = min(due, claim.until - RENEW_AFTER * self._term)
-        self.due[claim] = due
+    def _schedule_search(self, claim: Claim) -> None:
+        due_at = time.monotonic() + self._next_delays[claim]
+        self._next_delays[claim] *= 4
+        if not is_about_to_expire(claim, self._term):
+            due_at = min(due_at, claim.until - RENEW_AFTER * self._term)
+        self.search_at[claim] = due_at
 
-    async def _look_in_turn(self) -> Pause:
-        async with self.turn:
-            await self.look()
-        return None if self.due else DONE
+    async def _search_with_lock(self) -> StepResult:
+        async with self.lock:
+            await self.search()
+        return None if self.search_at else DONE

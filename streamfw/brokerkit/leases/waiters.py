@@ -1,16 +1,15 @@
-"""Leaves the rows whose lock is taken in their table. The key of a row names its lock; see `Locks`.
+"""Leaves the rows whose lock is taken (*waiters*) in their table. The key of a row names its lock; see `Locks`.
 
-Theory of operation
-    A claim reads the ids and keys at the front of the queue. It chooses the rows without a key, and the first row of
-    each key that has no leased row and whose permit it gets. Then it leases these rows by their ids. Only the permits
-    keep two handlers apart, so locks also hold beside processes of 0.6.0, which claim every row.
+A claim reads the ids and keys at the front of the queue. It chooses the rows without a key, and the first row of each
+key that has no leased row and whose permit it gets. Then it leases these rows by their ids. Only the permits keep two
+handlers apart, so locks also hold beside processes of 0.6.0, which claim every row.
 
-    The table has no index by key. So the server looks for the end of a long *run* of waiters, and later claims jump
-    there. A row can appear within a run, by a late commit or at the end of its delay. So a run is read again after
-    twenty times as long as reading it has taken.
+The table has no index by key. So the server searches for the end of a long *run* of consecutive waiters, and later
+claims jump there. A row can appear within a run, by a late commit or at the end of its delay. So a run is read again
+after twenty times as long as reading it has taken.
 
-    A queue without keys is claimed as usual, without these reads. The usual claim that meets the first keys gives the
-    waiters back at once.
+A queue without keys is claimed as usual, without these reads. The usual claim that meets the first keys releases the
+waiters at once.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ from streamfw.contracts.limits import Locks
 
 from .rows import Claim, OpenRows, Row, RowId
 
-ASK_AGAIN: Final = 0.2  # seconds between two claims while rows wait for a lock
-_CALM: Final = 600.0  # seconds without a key, after which claims are the usual ones again
-_PAGE: Final = 200  # rows of one read
-_REST: Final = 20
-_LONGEST_REST: Final = 10.0  # seconds
+LOCK_POLL_SECONDS: Final = 0.2  # between two claims while rows wait for a lock
+_EXPECT_KEYS_SECONDS: Final = 600.0  # after so long without a key, claims are the usual ones again
+_PAGE_ROWS: Final = 200
+_TRUST_FACTOR: Final = 20  # a run is trusted for so many times as long as reading it has taken
+_MAX_TRUST_SECONDS: Final = 10.0
 
 
-class Place(NamedTuple):
+class QueuePosition(NamedTuple):
     """A position in the order of claims."""
 
     priority: int
     id: int
 
 
-class Entry(NamedTuple):
+class QueueEntry(NamedTuple):
     """A row that is due."""
 
     priority: int
@@ -48,138 +47,149 @@ class Entry(NamedTuple):
     is_leased: bool
 
 
-class ListedRows(Protocol[Row]):
+class WaiterStatements(Protocol[Row]):
     """The statements for a queue with locks. They raise `BrokerError`."""
 
-    async def entries(self, after: Place | None, most: int) -> Sequence[Entry]:
+    async def read_entries(self, after: QueuePosition | None, limit: int) -> Sequence[QueueEntry]:
         """Return the next due rows in the order of claims. None stands for the front of the queue."""
 
-    async def end_of_run(self, after: Place, keys: Collection[str]) -> int | None:
+    async def find_end_of_run(self, after: QueuePosition, keys: Collection[str]) -> int | None:
         """Return an id up to which the next due rows of this priority have one of `keys`. It is just before the first
         other row, or else the id of a last row. None if there are no rows."""
 
-    async def claim_ids(self, ids: Sequence[int], inline: int, claim: Claim) -> list[Row]:
+    async def claim_ids(self, ids: Sequence[int], max_inline_bytes: int, claim: Claim) -> list[Row]:
         """Lease those of these rows that are still available, and return them in their order."""
 
     def other_priority(self) -> int | None:
-        """Return a priority whose turn it is despite a more urgent backlog, if the back end gives such turns."""
+        """Return a less urgent priority that this claim should serve despite a more urgent backlog, or None."""
 
 
-class _Run(NamedTuple):
+class _WaiterRun(NamedTuple):
     """All rows from `start` to `end` have one of `keys`. That is trusted `until` a monotonic time."""
 
-    start: Place
-    end: Place
+    start: QueuePosition
+    end: QueuePosition
     keys: frozenset[str]
     until: float
 
 
-class _Walk:
-    """The way of one claim through the queue. `met` counts the rows of each key. `seen` also has the keys of spared
-    rows."""
+class _QueueScan:
+    """The progress of one claim through the queue. It skips `skipped_ids`, and `busy_keys` count as taken."""
 
-    def __init__(self, held: Collection[str], spared: Collection[RowId]) -> None:
-        self.met = Counter(held)
-        self.seen = set(held)
-        self.candidates = deque[Entry]()
-        self.awaited: set[str] = set()
-        self.place: Place | None = None
-        self.has_ended = False
-        self._spared = spared
+    def __init__(self, busy_keys: Collection[str], skipped_ids: Collection[RowId]) -> None:
+        self.rows_per_key = Counter(busy_keys)  # a row whose key is in here already is a waiter
+        self.seen_keys = set(busy_keys)  # also those of skipped rows
+        self.candidates = deque[QueueEntry]()  # rows that may be claimed if their lock is granted
+        self.awaited_keys: set[str] = set()
+        self.place: QueuePosition | None = None  # the position of the last row that was read
+        self.reached_end = False
+        self._skipped_ids = skipped_ids
 
-    def read(self, page: Sequence[Entry]) -> None:
-        self.seen.update([entry.key for entry in page if entry.key is not None])
-        self.met.update([entry.key for entry in page if entry.is_leased and entry.key is not None])
+    def add_page(self, page: Sequence[QueueEntry]) -> None:
+        """Sort the next entries of the queue into candidates and waiters."""
+        self.seen_keys.update([entry.key for entry in page if entry.key is not None])
+        self.rows_per_key.update([entry.key for entry in page if entry.is_leased and entry.key is not None])
         for entry in page:
-            if entry.is_leased or entry.id in self._spared:
+            if entry.is_leased or entry.id in self._skipped_ids:
                 continue
-            if entry.key is not None and entry.key in self.met:
-                self.awaited.add(entry.key)
+            if entry.key is not None and entry.key in self.rows_per_key:
+                self.awaited_keys.add(entry.key)
             else:
                 self.candidates.append(entry)
             if entry.key is not None:
-                self.met[entry.key] += 1
+                self.rows_per_key[entry.key] += 1
 
-        self.has_ended = len(page) < _PAGE
+        self.reached_end = len(page) < _PAGE_ROWS
         if page:
-            self.place = Place(page[-1].priority, page[-1].id)
+            self.place = QueuePosition(page[-1].priority, page[-1].id)
 
 
-class Waiters(Generic[Row]):
-    """Claims for one source whose keys are locks."""
+class LockWaiters(Generic[Row]):
+    """Claims rows for a source whose keys are locks, and leaves the waiters in the table."""
 
-    def __init__(self, table: ListedRows[Row], locks: Locks, out: OpenRows[Row]) -> None:
+    def __init__(self, table: WaiterStatements[Row], locks: Locks, in_flight: OpenRows[Row]) -> None:
         self._table = table
-        self._out = out
-        self._runs: list[_Run] = []
+        self._in_flight = in_flight
+        self._runs: list[_WaiterRun] = []
         self._expected_until = math.inf  # the first claim finds out
-        self._was_full = False
+        self._was_full = False  # the last claim got as many rows as it wanted
         self._locks = locks
         locks.are_claimed = True
 
     @property
     def are_expected(self) -> bool:
-        """Whether the next claim has to be that of `take`."""
+        """Whether the queue may have keys, so that the next claim has to use `claim_rows`."""
         return time.monotonic() < self._expected_until
 
-    async def take(self, want: int, inline: int, claim: Claim, spared: Collection[RowId]) -> tuple[list[Row], bool]:
-        """Like `Claims._take`, without the waiters and the `spared` rows."""
-        walk = _Walk({row.key for row in self._out.rows.values() if row.key is not None}, spared)
+    async def claim_rows(
+        self, limit: int, max_inline_bytes: int, claim: Claim, skipped_ids: Collection[RowId]
+    ) -> tuple[list[Row], bool]:
+        """Claim up to `limit` rows that are neither waiters nor skipped. Also return whether there may be more."""
+        scan = _QueueScan({row.key for row in self._in_flight.rows.values() if row.key is not None}, skipped_ids)
         priority = self._table.other_priority() if self._was_full else None
         if priority is not None:  # even then, a lock goes to its more urgent waiter
-            front = await self._table.entries(None, _PAGE)
-            walk.met.update({entry.key for entry in front if entry.key is not None and entry.priority < priority})
-            walk.place = Place(priority, 0)
+            front = await self._table.read_entries(None, _PAGE_ROWS)
+            scan.rows_per_key.update(
+                {entry.key for entry in front if entry.key is not None and entry.priority < priority}
+            )
+            scan.place = QueuePosition(priority, 0)
 
         rows: list[Row] = []
-        while not rows and (ids := await self._choose(walk, want)):  # other sessions may have taken or locked them
-            rows = await self._table.claim_ids(ids, inline, claim)
+        while not rows and (ids := await self._choose_ids(scan, limit)):  # other sessions may have taken or locked them
+            rows = await self._table.claim_ids(ids, max_inline_bytes, claim)
 
-        self._was_full = len(rows) == want
-        self._locks.awaited = walk.awaited
+        self._was_full = len(rows) == limit
+        self._locks.awaited = scan.awaited_keys
         if priority is None:
-            self._locks.note_front(walk.seen)
-        if walk.met:
-            self._expected_until = time.monotonic() + _CALM
+            self._locks.record_front(scan.seen_keys)
+        if scan.rows_per_key:
+            self._expected_until = time.monotonic() + _EXPECT_KEYS_SECONDS
         elif self._expected_until == math.inf:
             self._expected_until = -math.inf
-        return rows, priority is not None or bool(walk.candidates) or not walk.has_ended
+        return rows, priority is not None or bool(scan.candidates) or not scan.reached_end
 
-    async def among(self, rows: Sequence[Row]) -> list[Row]:
+    async def find_waiters(self, rows: Sequence[Row]) -> list[Row]:
         """Return the waiters among the rows of a usual claim."""
-        first = {row.key: row for row in reversed(rows) if row.key is not None}
-        if not first:
+        first_by_key = {row.key: row for row in reversed(rows) if row.key is not None}
+        if not first_by_key:
             return []
-        self._expected_until = time.monotonic() + _CALM
-        granted = await self._locks.reserve(list(first))
-        return [row for row in rows if row.key is not None and (row.key not in granted or first[row.key] is not row)]
+        self._expected_until = time.monotonic() + _EXPECT_KEYS_SECONDS
+        granted = await self._locks.reserve(list(first_by_key))
+        return [
+            row for row in rows if row.key is not None and (row.key not in granted or first_by_key[row.key] is not row)
+        ]
 
-    async def _choose(self, walk: _Walk, want: int) -> list[int]:
-        """Return the ids of the next rows that can begin."""
+    async def _choose_ids(self, scan: _QueueScan, limit: int) -> list[int]:
+        """Return the ids of the next rows that can start, after reserving their locks."""
         ids: list[int] = []
-        while len(ids) < want and (walk.candidates or not walk.has_ended):
-            if not walk.candidates:
-                walk.read(await self._table.entries(await self._behind_run(walk), _PAGE))
-            entries = [walk.candidates.popleft() for _ in range(min(want - len(ids), len(walk.candidates)))]
+        while len(ids) < limit and (scan.candidates or not scan.reached_end):
+            if not scan.candidates:
+                scan.add_page(await self._table.read_entries(await self._position_after_run(scan), _PAGE_ROWS))
+            entries = [scan.candidates.popleft() for _ in range(min(limit - len(ids), len(scan.candidates)))]
             keys = {entry.key for entry in entries if entry.key is not None}
             refused = keys - await self._locks.reserve(keys)
-            walk.awaited |= refused
+            scan.awaited_keys |= refused
             ids += [entry.id for entry in entries if entry.key not in refused]
         return ids
 
-    async def _behind_run(self, walk: _Walk) -> Place | None:
-        """Return the place of the next read. Keys with a single row stay out of a run, because they soon vanish."""
-        start = walk.place
-        keys = frozenset(key for key, rows in walk.met.items() if rows > 1)
+    async def _position_after_run(self, scan: _QueueScan) -> QueuePosition | None:
+        """Return the position of the next read, which skips a run of waiters.
+
+        Keys with a single row stay out of a run, because they soon vanish.
+        """
+        start = scan.place
+        keys = frozenset(key for key, count in scan.rows_per_key.items() if count > 1)
         if start is None or not keys:
             return start
 
-        began = time.monotonic()
-        self._runs = [run for run in self._runs if run.until > began]
-        if known := [run.end for run in self._runs if run.start <= start < run.end and run.keys <= keys]:
-            return max(known)
+        started_at = time.monotonic()
+        self._runs = [run for run in self._runs if run.until > started_at]
+        if known_ends := [run.end for run in self._runs if run.start <= start < run.end and run.keys <= keys]:
+            return max(known_ends)
 
-        end = max(start, Place(start.priority, await self._table.end_of_run(start, keys) or 0))
+        end = max(start, QueuePosition(start.priority, await self._table.find_end_of_run(start, keys) or 0))
         now = time.monotonic()
-        self._runs.append(_Run(start, end, keys, now + min(_REST * (now - began), _LONGEST_REST)))
+        self._runs.append(
+            _WaiterRun(start, end, keys, now + min(_TRUST_FACTOR * (now - started_at), _MAX_TRUST_SECONDS))
+        )
         return end

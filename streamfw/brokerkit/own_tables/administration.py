@@ -1,6 +1,6 @@
 """The administration of a database, whose messages are in the standard table or in tables of the service.
 
-`DatabaseAdministration` decides which table serves a name and a group, and merges the answers of several tables. A back
+`DatabaseAdministration` decides which table serves a name and a group, and merges the results of several tables. A back
 end supplies the statements, as a `StandardQueues` and a `TableQueues`.
 """
 
@@ -25,13 +25,13 @@ from streamfw.contracts.administration import (
 from streamfw.contracts.subscription import Subscription
 from streamfw.message import Message
 
-from .discarding import on_table
-from .letters import TableLetters
+from .discarding import with_table_source
+from .letters import CombinedDeadLetters
 from .routes import Reader, TableRoutes
 
 # A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept
 # that queue under the name of the group with this suffix.
-_LEFT_IN_STANDARD: Final = " (standard table)"
+_STANDARD_TABLE_SUFFIX: Final = " (standard table)"
 
 
 class StandardQueues(ABC):
@@ -63,7 +63,7 @@ class StandardQueues(ABC):
 
     @abstractmethod
     def dead_letters(self, name: str) -> DeadLetters:
-        """Return the letters in the queue with this name."""
+        """Return the dead letters in the queue with this name."""
 
     @abstractmethod
     async def withdraw(self, name: str, group: str) -> int:
@@ -71,7 +71,10 @@ class StandardQueues(ABC):
 
 
 class TableQueues(ABC):
-    """The statements for the queues that are tables of the service. They raise `BrokerError`."""
+    """The statements for the queues that are tables of the service. They raise `BrokerError`.
+
+    A `Reader` is a group that reads such a table under a name.
+    """
 
     @abstractmethod
     async def statuses(self, readers: Sequence[Reader]) -> Sequence[QueueStatus]:
@@ -111,92 +114,101 @@ class TableQueues(ABC):
 
 
 class DatabaseAdministration(Administration, Retrying, Discarding):
-    """Routes each command to the table that has the messages. `available` wakes the subscribers of a name."""
+    """Routes each command to the table that has the messages. `notify_available` wakes the subscribers of a name."""
 
     def __init__(
-        self, routes: TableRoutes, standard: StandardQueues, tables: TableQueues, available: Callable[[str], None]
+        self,
+        routes: TableRoutes,
+        standard: StandardQueues,
+        tables: TableQueues,
+        notify_available: Callable[[str], None],
     ) -> None:
         self._routes = routes
         self._standard = standard
         self._tables = tables
-        self._available = available
+        self._notify_available = notify_available
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
-        """See `Administration.queues`."""
-        found = {(one.name, one.group): one for one in await self._standard.statuses()}
+        """Return the status of all queues, in the standard table and in the service's tables.
+
+        If a group is in both, its queue in the standard table gets a suffix. Dead letters and dead rows are added up.
+        """
+        by_queue = {(status.name, status.group): status for status in await self._standard.statuses()}
         for in_table in await self._tables.statuses(self._routes.readers(subscriptions)):
             name = in_table.name
             group = in_table.group
-            in_standard = found.get((name, group))
+            in_standard = by_queue.get((name, group))
             if in_standard is None:
-                found[name, group] = in_table
+                by_queue[name, group] = in_table
             elif group:
-                found[name, group] = in_table
-                found[name, group + _LEFT_IN_STANDARD] = replace(in_standard, group=group + _LEFT_IN_STANDARD)
+                by_queue[name, group] = in_table
+                by_queue[name, group + _STANDARD_TABLE_SUFFIX] = replace(
+                    in_standard, group=group + _STANDARD_TABLE_SUFFIX
+                )
             else:
-                found[name, group] = _with_dead_rows(in_standard, in_table)
-        return list(found.values())
+                by_queue[name, group] = _with_dead_rows(in_standard, in_table)
+        return list(by_queue.values())
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]:
         """Return the name and the group of each queue in the standard table, without reading messages."""
         return await self._standard.registered_groups()
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
-        """See `Administration.peek`. Delayed messages come last."""
+        """Return the first messages of a queue, or the dead letters at that name. Delayed messages come last."""
         name = subscription.name
         if (reader := self._routes.reader_for(subscription)) is not None:
             return await self._tables.peek(reader, limit)
-        if not subscription.group and any(one.table.marks_dead for one in self._routes.dying_at(name)):
+        if not subscription.group and any(origin.table.marks_dead for origin in self._routes.dying_at(name)):
             letters = await self.dead_letters(name)
             return await letters.list(limit)
-        return await self._standard.peek(name, _stored(subscription.group), limit)
+        return await self._standard.peek(name, _stored_group(subscription.group), limit)
 
     async def dead_letters(self, name: str) -> DeadLetters:
-        """See `Administration.dead_letters`."""
+        """Return the dead letters at `name`, with the dead rows of the tables whose dead letters go there."""
         letters = self._standard.dead_letters(name)
         if readers := self._routes.dying_at(name):
-            return TableLetters(letters, readers, self._tables.dead_rows)
+            return CombinedDeadLetters(letters, readers, self._tables.dead_rows)
         return letters
 
     async def withdraw(self, name: str, group: str) -> int:
-        """See `Administration.withdraw`."""
+        """Remove a group's queue from the standard table. The back end may refuse that for the reader of a table."""
         if (reader := self._routes.reader_of(name)) is not None and reader.group == group:
             self._tables.check_withdrawal(reader)
-        return await self._standard.withdraw(name, _stored(group))
+        return await self._standard.withdraw(name, _stored_group(group))
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
-        """See `Retrying.retries`."""
+        """Return the messages that wait for a retry, from the table that serves the subscription."""
         if (reader := self._routes.reader_for(subscription)) is not None:
             return await self._tables.retries(reader, limit, reader.ordered and subscription.retries_hold_key)
-        return await self._standard.retries(subscription.name, _stored(subscription.group), limit)
+        return await self._standard.retries(subscription.name, _stored_group(subscription.group), limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`."""
+        """Make these retries due, wake their subscribers, and return their number."""
         if (reader := self._routes.reader_for(subscription)) is not None:
             count = await self._tables.retry_now(reader, message_ids)
         else:
-            count = await self._standard.retry_now(subscription.name, _stored(subscription.group), message_ids)
-        self._available(subscription.name)
+            count = await self._standard.retry_now(subscription.name, _stored_group(subscription.group), message_ids)
+        self._notify_available(subscription.name)
         return count
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
-        """See `Discarding.remove`."""
+        """Remove messages in portions, and wake the subscribers after each one. See `Discarding.remove`."""
         if (reader := self._routes.reader_for(subscription)) is not None:
-            portions = self._tables.remove(on_table(subscription, reader), reader, removal)
+            portions = self._tables.remove(with_table_source(subscription, reader), reader, removal)
             address = self._tables.address_of(reader)
         else:
-            portions = self._standard.remove(subscription, _stored(subscription.group), removal)
+            portions = self._standard.remove(subscription, _stored_group(subscription.group), removal)
             address = subscription.name
         async for portion in portions:
-            self._available(address)  # messages may have waited for the keys of the removed ones
+            self._notify_available(address)  # messages may have waited for the keys of the removed ones
             if removal.letter is not None and subscription.dead_letter is not None:
-                self._available(subscription.dead_letter)
+                self._notify_available(subscription.dead_letter)
             yield portion
 
 
-def _stored(group: str) -> str:
+def _stored_group(group: str) -> str:
     """Return the name under which the standard table stores a group that a command has named."""
-    return group.removesuffix(_LEFT_IN_STANDARD)
+    return group.removesuffix(_STANDARD_TABLE_SUFFIX)
 
 
 def _with_dead_rows(letters: QueueStatus, rows: QueueStatus) -> QueueStatus:

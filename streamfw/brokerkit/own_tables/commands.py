@@ -15,45 +15,50 @@ from .options import QueueTable
 from .routes import Reader, TableRoutes
 
 
-async def statuses(
+async def collect_statuses(
     routes: TableRoutes,
     readers: Sequence[Reader],
-    status: Callable[[Reader], Awaitable[list[QueueStatus]]],
-    names: Callable[[QueueTable], Awaitable[list[str]]],
+    read_status: Callable[[Reader], Awaitable[list[QueueStatus]]],
+    read_names: Callable[[QueueTable], Awaitable[list[str]]],
     log: Logger,
 ) -> list[QueueStatus]:
-    """Return the `status` of the `readers`, and of the `names` that patterns have led into a column for them. A table
-    that cannot be read has no numbers."""
-    found: list[QueueStatus] = []
+    """Return the statuses of the `readers`. A table that cannot be read gets a status without numbers.
+
+    A reader with a pattern stands for each matching name in its table's queue column, which `read_names` returns.
+    """
+    statuses: list[QueueStatus] = []
     for reader in readers:
         try:
-            for one in routes.matching(reader, await names(reader.table), readers) if reader.is_pattern else [reader]:
-                found += await status(one)
+            for named_reader in (
+                routes.matching(reader, await read_names(reader.table), readers) if reader.is_pattern else [reader]
+            ):
+                statuses += await read_status(named_reader)
         except BrokerRefused as error:
             log.warning("%s", error)
-            found.append(QueueStatus(name=reader.name, group=reader.group))
-    return found
+            statuses.append(QueueStatus(name=reader.name, group=reader.group))
+    return statuses
 
 
-def as_letter(row: Message, error: str, reader: Reader) -> Message:
+def as_dead_letter(row: Message, error: str, reader: Reader) -> Message:
     """Turn a row that is marked as dead, with its attempts so far, into a dead letter."""
     row.raw_headers = dead_letter_headers(row.headers, error, "", reader.name, reader.group, row.attempt or 1)
     row.attempt = 1
     return row
 
 
-def refuse_hidden(table: QueueTable, hidden: int) -> None:
+def refuse_if_not_pending(table: QueueTable, not_pending: int) -> None:
     """Raise `NotPutBack` if some rows are still not pending after their reset. The caller rolls back."""
-    if hidden:
+    if not_pending:
         raise NotPutBack(
-            f"no row of table {table.table!r} was put back, because {hidden} would still not be claimed: undo what "
+            f"no row of table {table.table!r} was put back, because {not_pending} would still not be claimed: undo "
+            "what "
             "on_dead= or a trigger has changed, so that they meet where=",
             0,
         )
 
 
 class CopiedRow(Protocol):
-    """The row in the header of a dead letter, with the statements for its table. They write the `fresh_values`."""
+    """The row in the header of a dead letter, with the statements for its table. They write the `reset_values`."""
 
     @property
     def facts(self) -> TableFacts:
@@ -64,20 +69,24 @@ class CopiedRow(Protocol):
         """The copied values by column."""
 
     async def reset(self) -> bool:
-        """Make the ended row with this id new again. Return whether there was one."""
+        """Make the finished row with this id new again. Return whether there was one."""
 
     async def insert(self, columns: Sequence[str]) -> str | None:
-        """Insert the row with its values of these columns. Return why the table refuses it."""
+        """Insert the row with its values of these columns. Return why the table refuses it, or None."""
 
 
-async def restore_row(routes: TableRoutes, name: str, read: Callable[[QueueTable], Awaitable[CopiedRow]]) -> str | None:
-    """Restore the row of a dead letter from `name`, in the transaction that removes the letter. Return why that is
-    impossible. `read` raises `ValueError` for a damaged copy."""
+async def restore_row(
+    routes: TableRoutes, name: str, read_copy: Callable[[QueueTable], Awaitable[CopiedRow]]
+) -> str | None:
+    """Restore the row of a dead letter from `name`, in the transaction that removes the dead letter.
+
+    Return why that is impossible, or None if it has worked. `read_copy` raises `ValueError` for a damaged copy.
+    """
     if (reader := routes.reader_of(name)) is None:
         return f"they are rows of the table of {name!r}, which is not known here: give --app, or configure routes"
     table = reader.table
     try:
-        row = await read(table)
+        row = await read_copy(table)
     except BrokerRefused as error:
         return str(error)
     except (ValueError, RecursionError):
@@ -85,7 +94,9 @@ async def restore_row(routes: TableRoutes, name: str, read: Callable[[QueueTable
     if table.marks_done and await row.reset():  # the row is still there, unless the service has removed it
         return None
     columns = row.facts.columns
-    if gone := [column for column, value in row.fields.items() if column not in columns and value is not None]:
-        return f"table {table.table!r} has no column {gone[0]!r} any more, so its value would be lost"
-    why = await row.insert([one for one in row.fields if one in columns and not columns[one].generated])
-    return why and f"table {table.table!r} refuses them: {why}"
+    if dropped_columns := [
+        column for column, value in row.fields.items() if column not in columns and value is not None
+    ]:
+        return f"table {table.table!r} has no column {dropped_columns[0]!r} any more, so its value would be lost"
+    refusal = await row.insert([column for column in row.fields if column in columns and not columns[column].generated])
+    return refusal and f"table {table.table!r} refuses them: {refusal}"

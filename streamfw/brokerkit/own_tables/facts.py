@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-Kind: TypeAlias = Literal[
+ColumnKind: TypeAlias = Literal[
     "integer", "number", "boolean", "text", "bytes", "json", "uuid", "timestamp", "date", "enum", "other"
 ]
 
@@ -23,7 +23,7 @@ class ColumnFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     type: str
-    kind: Kind = "other"
+    kind: ColumnKind = "other"
     nullable: bool
     has_default: bool
     generated: bool
@@ -35,7 +35,7 @@ class ColumnFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holds_times(self) -> bool:
-        """True for a timestamp, and for an integer with room for the seconds since 1970."""
+        """True for a timestamp, and for an integer that is large enough for the seconds since 1970."""
         return self.kind == "timestamp" or (self.kind == "integer" and self.largest >= 2**31 - 1)
 
     @property
@@ -46,8 +46,8 @@ class ColumnFacts(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind == "boolean"
 
 
-class Index(msgspec.Struct, frozen=True):
-    """`columns`: None for an expression or a prefix. `unique`: over all rows."""
+class IndexFacts(msgspec.Struct, frozen=True):
+    """One index. An entry of `columns` is None for an expression or a prefix. `unique`: it is unique over all rows."""
 
     name: str
     unique: bool
@@ -55,7 +55,7 @@ class Index(msgspec.Struct, frozen=True):
     columns: list[str | None]
 
 
-class Reference(msgspec.Struct, frozen=True):
+class ForeignKeyFacts(msgspec.Struct, frozen=True):
     """A foreign key of another `table`. It `forbids` deleting a row, or else changes the rows that refer to it."""
 
     table: str
@@ -63,13 +63,13 @@ class Reference(msgspec.Struct, frozen=True):
 
 
 class TableFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """`indexes`: the primary key comes first. `references`: the foreign keys that lead here."""
+    """One table. In `indexes`, the primary key comes first. `references` are the foreign keys that lead here."""
 
     is_view: bool
     columns: Mapping[str, ColumnFacts]
-    indexes: Sequence[Index]
-    references: Sequence[Reference]
+    indexes: Sequence[IndexFacts]
+    references: Sequence[ForeignKeyFacts]
 
-    def unique_index(self, columns: Sequence[str]) -> Index | None:
+    def unique_index(self, columns: Sequence[str]) -> IndexFacts | None:
         """Return an index by which these columns identify one row."""
-        return next((one for one in self.indexes if one.unique and set(one.columns) <= set(columns)), None)
+        return next((index for index in self.indexes if index.unique and set(index.columns) <= set(columns)), None)

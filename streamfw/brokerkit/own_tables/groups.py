@@ -1,4 +1,4 @@
-"""The groups of a database, whose queues are standard ones or a service's own tables."""
+"""Creates the groups of a database, whose queues are standard ones or a service's own tables."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class DatabaseGroups(FindsTables):
         """Register the group of a standard queue. `siblings`: the app's subscriptions to its name, also this one."""
 
     async def has_table(self, table: QueueTable) -> bool:
-        """See `FindsTables.has_table`."""
+        """Return whether the table exists. Only a transient error is raised."""
         try:
             await self.read_table(table)
         except BrokerRefused as error:
@@ -43,5 +43,5 @@ class DatabaseGroups(FindsTables):
         if isinstance(subscription.source, QueueTable):
             await self.check_table(subscription, subscription.source)
         else:
-            await self.register_group(subscription, [one for one in among if one.name == subscription.name])
+            await self.register_group(subscription, [sibling for sibling in among if sibling.name == subscription.name])
         return None

@@ -1,4 +1,4 @@
-"""Describes in plain words what the form and the columns of a table mean for its subscriber."""
+"""Describes in plain words what the columns of a table, and its form of claiming, mean for its subscriber."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from streamfw.broker import Capabilities, Exemption, Subscription
 
 from .options import QueueTable
 
-_FORMS: Final = {
+_FORM_DESCRIPTIONS: Final = {
     "lease": "a claim writes an expiry into the row; the rows of a dead process are free when it has passed",
     "rowlock": "a claim locks rows in an open transaction; the rows of a dead session are free at once",
     "advisory": "a session holds a lock per row or key, and writes nothing; those of a dead session are free at once",
@@ -40,7 +40,7 @@ _AGE_REMAINS: Final = Exemption(
 _NO_REQUESTS: Final = Exemption(("requests",), "request() needs a column for headers=")
 
 
-def table_exemptions(table: QueueTable, can: Capabilities) -> Iterator[Exemption]:
+def table_exemptions(table: QueueTable, capabilities: Capabilities) -> Iterator[Exemption]:
     """Yield the exceptions to the promises that a table has in every database."""
     if not table.stores_pauses:
         yield _PAUSE_NOT_STORED
@@ -48,7 +48,7 @@ def table_exemptions(table: QueueTable, can: Capabilities) -> Iterator[Exemption
     if not table.attempts:
         yield _COUNT_NOT_STORED
     yield _ERROR_NOT_STORED
-    if can.settlement == "grouped" and not table.leased_until:
+    if capabilities.settlement == "grouped" and not table.leased_until:
         yield _LOCKED_TOGETHER
     yield _NO_GROUPS
     if not (table.headers and table.created):
@@ -62,7 +62,7 @@ def table_guarantees(table: QueueTable, subscription: Subscription) -> Iterator[
     """Yield pairs of a subject and a sentence. They replace those of the broker with the same subject."""
     body = "the row is the message" if table.payload is None else f"the body is in {table.payload}"
     yield "table", f"{table.table}, without groups: {body}"
-    yield "form", f"{table.form}: {_FORMS[table.form or 'lease']}"
+    yield "form", f"{table.form}: {_FORM_DESCRIPTIONS[table.form or 'lease']}"
     finished = "deleted" if table.deletes else "ended by on_done="
     if table.marks_done:
         finished = f"marked in {table.done or table.status}"

@@ -1,4 +1,7 @@
-"""The dead letters at one name, if some come from a service's tables."""
+"""The dead letters at one name, if some come from a service's tables.
+
+A table either marks its dead rows in a column, or copies them to a standard queue, with the whole row in a header.
+"""
 
 from __future__ import annotations
 
@@ -12,77 +15,88 @@ from streamfw.message import ORIGIN, Headers, Message
 
 from .routes import Reader
 
-ROW: Final = "streamfw-row"
+ROW_HEADER: Final = "streamfw-row"
 """The header of a dead letter that has its whole row, as JSON."""
-ROW_OF: Final = "streamfw-row-of"
-"""The name whose row that is. The letter keeps both headers if a subscriber of dead letters fails on it too."""
+ROW_ORIGIN_HEADER: Final = "streamfw-row-of"
+"""The header with the name whose row that is.
+
+The dead letter keeps both headers if a subscriber of dead letters fails on it too.
+"""
 
 
-def copied_row(letter: Headers) -> bytes | None:
-    """Return the row that requeueing a letter must restore. None: it goes back to a standard queue."""
-    return letter.raw(ROW) if letter.raw(ROW_OF) in (None, letter.raw(ORIGIN)) else None
+def copied_row(headers: Headers) -> bytes | None:
+    """Return the row that requeueing a dead letter must restore. None: it goes back to a standard queue."""
+    return headers.raw(ROW_HEADER) if headers.raw(ROW_ORIGIN_HEADER) in (None, headers.raw(ORIGIN)) else None
 
 
-class TableLetters(DeadLetters):
-    """The letters in the `standard` queue, and the rows that the `readers` have marked as dead. `dead_rows` returns
-    those of one table."""
+class CombinedDeadLetters(DeadLetters):
+    """The dead letters in the `standard` queue, and the rows that the `readers` have marked as dead.
+
+    `dead_rows` returns those of one table.
+    """
 
     def __init__(
         self, standard: DeadLetters, readers: Sequence[Reader], dead_rows: Callable[[Reader], DeadLetters]
     ) -> None:
-        self._parts = [*(dead_rows(one) for one in readers if one.table.marks_dead), standard]
-        self._unknown = [one.table for one in readers if one.table.on_dead and not one.table.marks_dead]
+        self._stores = [*(dead_rows(reader) for reader in readers if reader.table.marks_dead), standard]
+        # Only their on_dead= statement knows where the dead rows go.
+        self._unlisted_tables = [
+            reader.table for reader in readers if reader.table.on_dead and not reader.table.marks_dead
+        ]
 
-    def _refuse_unknown(self, found: int) -> None:
-        for table in () if found else self._unknown:
+    def _refuse_if_unlisted(self, found_count: int) -> None:
+        """Raise `Unsupported` if nothing was found and some table's dead rows cannot be listed."""
+        for table in () if found_count else self._unlisted_tables:
             raise Unsupported(
                 f"only the statement on_dead= knows where the dead rows of table {table.table!r} are, so they cannot "
                 "be listed, requeued or purged here: use SQL, or add a column and name it with dead="
             )
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """See `DeadLetters.list`. One table follows the other."""
-        found: list[Message] = []
-        for part in self._parts:
-            found += await part.list(limit - len(found)) if len(found) < limit else ()
-        self._refuse_unknown(len(found))
-        return found
+        """Return up to `limit` dead letters: the dead rows of one table after the other, and then the
+        standard queue.
+        """
+        messages: list[Message] = []
+        for store in self._stores:
+            messages += await store.list(limit - len(messages)) if len(messages) < limit else ()
+        self._refuse_if_unlisted(len(messages))
+        return messages
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
         count = 0
-        for part in self._parts:
-            async with aclosing(part._pages()) as pages:
+        for store in self._stores:
+            async with aclosing(store._pages()) as pages:
                 async for page in pages:
                     count += len(page)
                     yield page
-        self._refuse_unknown(count)
+        self._refuse_if_unlisted(count)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
-        found: list[Message] = []
-        for part in self._parts:
-            if (letters := await part._with_ids(message_ids)) is None:
+        messages: list[Message] = []
+        for store in self._stores:
+            if (letters := await store._with_ids(message_ids)) is None:
                 return None
-            found += letters
-        self._refuse_unknown(len(found))
-        return found
+            messages += letters
+        self._refuse_if_unlisted(len(messages))
+        return messages
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.requeue`."""
-        done = 0
+        """Requeue from all tables and from the standard queue. Their refusals are raised together, at the end."""
+        requeued = 0
         reasons = []
-        for part in self._parts:
+        for store in self._stores:
             try:
-                done += await part.requeue(message_ids)
+                requeued += await store.requeue(message_ids)
             except NotPutBack as error:
-                done += error.done
+                requeued += error.done
                 reasons.append(str(error))
         if reasons:
-            raise NotPutBack("; ".join(reasons), done)
-        self._refuse_unknown(done)
-        return done
+            raise NotPutBack("; ".join(reasons), requeued)
+        self._refuse_if_unlisted(requeued)
+        return requeued
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.purge`."""
-        done = sum([await part.purge(message_ids) for part in self._parts])
-        self._refuse_unknown(done)
-        return done
+        """Remove these dead letters, or all, from all tables and from the standard queue."""
+        purged = sum([await store.purge(message_ids) for store in self._stores])
+        self._refuse_if_unlisted(purged)
+        return purged

@@ -10,7 +10,7 @@ import msgspec
 from streamfw.broker import Capabilities, Subscription
 from streamfw.brokerkit.leases.rows import lease_mistakes
 
-from .placeholders import placeholders
+from .placeholders import placeholder_names
 
 Form: TypeAlias = Literal["lease", "rowlock", "advisory"]
 ROLES: Final = (
@@ -18,9 +18,15 @@ ROLES: Final = (
     *("headers", "payload", "message_id", "created", "done", "dead", "error", "status"),
 )
 """The options that name one column each."""
-WRITTEN: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error", "status")
-TIMES: Final = ("leased_until", "due", "created", "done", "dead")
-_VALUES: Final = {"on_done": ("attempt",), "on_retry": ("attempt", "delay"), "on_dead": ("attempt", "error")}
+# streamfw updates these columns.
+WRITTEN_ROLES: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error", "status")
+TIME_ROLES: Final = ("leased_until", "due", "created", "done", "dead")
+# The placeholders that each of the user's statements may use, besides the id.
+_PLACEHOLDERS_BY_OPTION: Final = {
+    "on_done": ("attempt",),
+    "on_retry": ("attempt", "delay"),
+    "on_dead": ("attempt", "error"),
+}
 
 
 class _Table(msgspec.Struct, frozen=True):
@@ -99,9 +105,9 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     status_dead: str | int | None = None
 
     def __post_init__(self) -> None:
-        given: object = self.id
-        if isinstance(given, list):
-            msgspec.structs.force_setattr(self, "id", tuple(given))
+        id_option: object = self.id
+        if isinstance(id_option, list):
+            msgspec.structs.force_setattr(self, "id", tuple(id_option))
         if not self.name:
             msgspec.structs.force_setattr(self, "name", self.table)
         if self.form is None:
@@ -151,7 +157,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     @property
     def stores_pauses(self) -> bool:
         """True if the table knows when a retry is due."""
-        return self.due is not None or (self.on_retry is not None and "delay" in placeholders(self.on_retry))
+        return self.due is not None or (self.on_retry is not None and "delay" in placeholder_names(self.on_retry))
 
     def queue_of(self, group: str) -> Hashable:
         """See `NamesQueue.queue_of`. A table has no groups."""
@@ -162,29 +168,33 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
 
         A capability is declared even if the table lacks the column for it, because `mistakes` then names that column.
         """
-        locks = self.form == "rowlock"
+        uses_row_locks = self.form == "rowlock"
         return msgspec.structs.replace(
             standard,
-            settlement="grouped" if locks else "immediate",
+            settlement="grouped" if uses_row_locks else "immediate",
             # A retry that waited in the process would keep the transaction of its claim open.
-            retry=locks or (bool(self.due or self.on_retry) and subscription.ordered_by is None),
-            release_keys=not locks,
+            retry=uses_row_locks or (bool(self.due or self.on_retry) and subscription.ordered_by is None),
+            release_keys=not uses_row_locks,
             attempts="durable" if self.form == "lease" and self.attempts is not None else "process",
-            ordered_by=frozenset() if locks and subscription.ordered_by is None else frozenset({"key"}),
+            ordered_by=frozenset() if uses_row_locks and subscription.ordered_by is None else frozenset({"key"}),
             limits=frozenset(),
             priorities=self.priority is not None,
         )
 
     def mistakes(self, subscription: Subscription | None = None) -> list[str]:
         """Return what is wrong with these options, also for a subscription, as sentences."""
-        found = list(self._malformed()) or [*self._contradictions(), *self._unknown_values()]
+        mistakes = list(self._type_mistakes()) or [*self._contradictions(), *self._placeholder_mistakes()]
         if subscription is not None:
-            found += self._missing(subscription)
-        return [f"QueueTable({self.table!r}): {mistake}" for mistake in found]
+            mistakes += self._subscription_mistakes(subscription)
+        return [f"QueueTable({self.table!r}): {mistake}" for mistake in mistakes]
 
-    def _malformed(self) -> Iterator[str]:
+    def _type_mistakes(self) -> Iterator[str]:
         texts = {"table": self.table, "name": self.name, **self.roles}
-        texts |= {option: sql for option in ("where", "query", *_VALUES) if (sql := getattr(self, option)) is not None}
+        texts |= {
+            option: sql
+            for option in ("where", "query", *_PLACEHOLDERS_BY_OPTION)
+            if (sql := getattr(self, option)) is not None
+        }
         for option, text in [*texts.items(), *(("id", column) for column in self.ids or ("",))]:
             if not _is_text(text):
                 yield f"{option}={text!r}: text is needed, not empty and without NUL"
@@ -198,8 +208,8 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
 
     def _contradictions(self) -> Iterator[str]:
         if self.leased_until is None and (self.form == "lease" or self.token is not None):
-            why = "form='lease'" if self.form == "lease" else "token="
-            yield needs_column(why, "leased_until", "a timestamp that may be null")
+            option = "form='lease'" if self.form == "lease" else "token="
+            yield needs_column(option, "leased_until", "a timestamp that may be null")
         if self.on_done is not None and self.copies:
             yield needs_column("on_done=", "dead", "a timestamp that may be null") + ", or give on_dead="
         if self.status is None and self.statuses:
@@ -209,22 +219,34 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         if len(set(self.statuses.values())) < len(self.statuses):
             yield "status_pending=, status_done= and status_dead= must differ, or rows could not be told apart"
         for role, column in self.roles.items():
-            other = next((other for other, same in self.columns if same == column and other != role), None)
-            if role in WRITTEN and other is not None and (other not in WRITTEN or other > role):
-                yield f"column {column!r} is both {role}= and {other}=: give each role its own column"
+            other_role = next(
+                (
+                    candidate
+                    for candidate, candidate_column in self.columns
+                    if candidate_column == column and candidate != role
+                ),
+                None,
+            )
+            # Of two written roles, only the first by name reports the clash.
+            if (
+                role in WRITTEN_ROLES
+                and other_role is not None
+                and (other_role not in WRITTEN_ROLES or other_role > role)
+            ):
+                yield f"column {column!r} is both {role}= and {other_role}=: give each role its own column"
 
-    def _unknown_values(self) -> Iterator[str]:
-        ids = [*self.ids, *["id"] * (len(self.ids) == 1)]
-        for option, values in _VALUES.items():
+    def _placeholder_mistakes(self) -> Iterator[str]:
+        id_names = [*self.ids, *["id"] * (len(self.ids) == 1)]  # a single id column is also called :id
+        for option, values in _PLACEHOLDERS_BY_OPTION.items():
             if (sql := getattr(self, option)) is None:
                 continue
-            used = placeholders(sql)
-            for name in sorted(used.difference(ids, values)):
-                yield f"{option}= has no value :{name}; there are :{', :'.join(dict.fromkeys([*ids, *values]))}"
-            if used.isdisjoint(ids):
-                yield f"{option}= does not say which row it means: use :{ids[-1]}"
+            used = placeholder_names(sql)
+            for name in sorted(used.difference(id_names, values)):
+                yield f"{option}= has no value :{name}; there are :{', :'.join(dict.fromkeys([*id_names, *values]))}"
+            if used.isdisjoint(id_names):
+                yield f"{option}= does not say which row it means: use :{id_names[-1]}"
 
-    def _missing(self, subscription: Subscription) -> Iterator[str]:
+    def _subscription_mistakes(self, subscription: Subscription) -> Iterator[str]:
         if subscription.attempts is not None and self.attempts is None:
             yield needs_column(f"attempts={subscription.attempts}", "attempts", "an integer with the default 0")
         if subscription.begins_apart and self.form == "rowlock":
@@ -246,9 +268,10 @@ def _is_text(value: object) -> bool:
 
 
 def _is_unicode(text: str) -> bool:
+    """Return whether `text` has no lone surrogates."""
     return text.encode("utf-8", "replace").decode() == text
 
 
-def needs_column(option: str, role: str, kind: str) -> str:
+def needs_column(option: str, role: str, column_type: str) -> str:
     """Return the advice for an option whose role the table lacks."""
-    return f"{option} needs a column: add one ({kind}), and name it with {role}="
+    return f"{option} needs a column: add one ({column_type}), and name it with {role}="

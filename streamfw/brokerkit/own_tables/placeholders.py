@@ -14,15 +14,16 @@ _TOKEN: Final = re.compile(
 )
 
 
-def _name(found: re.Match[str]) -> str:
-    return found[2] or (found[3] or "").replace('""', '"')
+def _placeholder_name(match: re.Match[str]) -> str:
+    """Return the name of the placeholder that `_TOKEN` has matched, or "" for any other token."""
+    return match[2] or (match[3] or "").replace('""', '"')
 
 
-def placeholders(sql: str) -> set[str]:
+def placeholder_names(sql: str) -> set[str]:
     """Return the names of the values in a statement."""
-    return {name for found in _TOKEN.finditer(sql) if (name := _name(found))}
+    return {name for match in _TOKEN.finditer(sql) if (name := _placeholder_name(match))}
 
 
-def filled(sql: str, value: Callable[[str], str]) -> str:
-    """Return a statement with the SQL that `value` returns for each name, from left to right."""
-    return _TOKEN.sub(lambda found: value(name) if (name := _name(found)) else found[0], sql)
+def fill_placeholders(sql: str, sql_for: Callable[[str], str]) -> str:
+    """Return a statement with the SQL that `sql_for` returns for each name, from left to right."""
+    return _TOKEN.sub(lambda match: sql_for(name) if (name := _placeholder_name(match)) else match[0], sql)

@@ -17,19 +17,20 @@ from streamfw.codec import JsonCodec, pydantic_bodies
 from streamfw.codec.frozen_time import decode_date
 from streamfw.codec.row_types import json_value
 from streamfw.errors import Rejected
-from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND, STAMP, TOMBSTONE, Outgoing
-from streamfw.util.lazy_text import text_of
+from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND_HEADER, STAMP_HEADER, TOMBSTONE, Outgoing
+from streamfw.util.lazy_text import translate_lazy_text
 
-from .decoding import RowBodies
+from .decoding import RowBodyDecoder
 from .facts import ColumnFacts
-from .options import TIMES, QueueTable, needs_column
+from .options import TIME_ROLES, QueueTable, needs_column
 
-# Headers that streamfw adds to any message: the content type, its own, and the trace context of OpenTelemetry.
-_DISPENSABLE: Final = (
+# Headers that streamfw adds to any message: the content type, its own, and the trace context of OpenTelemetry. A table
+# without a column for headers drops them, instead of rejecting the message.
+_DISPENSABLE_HEADERS: Final = (
     CONTENT_TYPE,
     DUE,
-    SEND,
-    STAMP,
+    SEND_HEADER,
+    STAMP_HEADER,
     "traceparent",
     "tracestate",
     "baggage",
@@ -37,59 +38,66 @@ _DISPENSABLE: Final = (
     "uber-trace-id",
     "x-amzn-trace-id",
 )
-_TRACING: Final = ("x-b3-", "uberctx-", "ot-tracer-", "ot-baggage-")
+_TRACING_PREFIXES: Final = ("x-b3-", "uberctx-", "ot-tracer-", "ot-baggage-")
 
 
 class _RowCodec(JsonCodec):
     """JSON with the bytes of top-level fields in Base64. pydantic would write them as text."""
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
-        return RowBodies(annotation)
+        return RowBodyDecoder(annotation)
 
     def encode(self, value: Any) -> bytes:
         if not pydantic_bodies.has_fields(type(value)):
             return super().encode(value)
         serializer = value.__pydantic_serializer__
         fields = serializer.to_python(value, by_alias=True)
-        binary = {name: one for name, one in fields.items() if isinstance(one, bytes)} if type(fields) is dict else {}
+        binary = (
+            {name: item for name, item in fields.items() if isinstance(item, bytes)} if type(fields) is dict else {}
+        )
         if not binary:
             return super().encode(value)
         pydantic_bodies.refuse_secrets(fields)
-        names = {name for name, one in serializer.to_python(value, by_alias=False).items() if isinstance(one, bytes)}
+        binary_names = {
+            name for name, item in serializer.to_python(value, by_alias=False).items() if isinstance(item, bytes)
+        }
         others = msgspec.json.decode(
-            serializer.to_json(value, by_alias=True, exclude=names, fallback=text_of), type=dict[str, msgspec.Raw]
+            serializer.to_json(value, by_alias=True, exclude=binary_names, fallback=translate_lazy_text),
+            type=dict[str, msgspec.Raw],
         )
-        return msgspec.json.encode({**others, **{name: b64encode(one).decode() for name, one in binary.items()}})
+        return msgspec.json.encode({**others, **{name: b64encode(item).decode() for name, item in binary.items()}})
 
 
-ROWS: Final = _RowCodec()
+ROW_CODEC: Final = _RowCodec()
 """The codec for tables without `payload`, whatever codec the app has."""
 
 
-def rejected(table: QueueTable, message: Outgoing, why: str) -> Rejected:
+def rejection(table: QueueTable, message: Outgoing, reason: str) -> Rejected:
     """Return the error for a message that a table can never take."""
-    return Rejected(f"table {table.table!r}: {why}", name=message.name, message_id=message.message_id)
+    return Rejected(f"table {table.table!r}: {reason}", name=message.name, message_id=message.message_id)
 
 
 def check_message(table: QueueTable, message: Outgoing) -> None:
     """Raise `Rejected` if a message has an option for which the table has no column."""
-    why = None
+    reason = None
     if message.unique is not None:
-        why = "it has no unique messages: give it a unique index, which refuses a second row"
+        reason = "it has no unique messages: give it a unique index, which refuses a second row"
     elif message.body is TOMBSTONE:
-        why = "a tombstone is no row"
+        reason = "a tombstone is no row"
     elif message.delay and table.due is None:
-        why = needs_column("delay=", "due", "a timestamp")
+        reason = needs_column("delay=", "due", "a timestamp")
     elif message.priority and table.priority is None:
-        why = needs_column("priority=", "priority", "an integer with the default 0")
+        reason = needs_column("priority=", "priority", "an integer with the default 0")
     elif message.key is not None and table.key is None:
-        why = needs_column("key=", "key", "text")
+        reason = needs_column("key=", "key", "text")
     elif table.headers is None:
         for name, _ in message.headers.pairs:
-            if name.lower() not in _DISPENSABLE and not name.lower().startswith(_TRACING):
-                why = needs_column("expires=" if name == EXPIRES else f"the header {name!r}", "headers", "JSON or text")
-    if why is not None:
-        raise rejected(table, message, why)
+            if name.lower() not in _DISPENSABLE_HEADERS and not name.lower().startswith(_TRACING_PREFIXES):
+                reason = needs_column(
+                    "expires=" if name == EXPIRES else f"the header {name!r}", "headers", "JSON or text"
+                )
+    if reason is not None:
+        raise rejection(table, message, reason)
 
 
 def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:
@@ -99,12 +107,14 @@ def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:
     except (ValueError, RecursionError):
         fields = None
     if not isinstance(fields, dict):
-        why = "the message is the row, so it must be an object with fields: publish one, or name a column with payload="
-        raise rejected(table, message, why)
+        reason = (
+            "the message is the row, so it must be an object with fields: publish one, or name a column with payload="
+        )
+        raise rejection(table, message, reason)
     return fields
 
 
-def values_of(table: QueueTable, message: Outgoing, columns: Mapping[str, ColumnFacts]) -> dict[str, object]:
+def column_values(table: QueueTable, message: Outgoing, columns: Mapping[str, ColumnFacts]) -> dict[str, object]:
     """Return the values of a new row by column, without nulls. The other `columns` take their defaults, and a back end
     adds the due time of `Outgoing.delay`. Raises `Rejected`.
 
@@ -115,19 +125,19 @@ def values_of(table: QueueTable, message: Outgoing, columns: Mapping[str, Column
     fields: dict[str, object] = fields_of(table, message) if table.payload is None else {table.payload: message.body}
     for name in fields:
         if name not in columns:
-            raise rejected(table, message, f"there is no column for the field {name!r}{near(name, columns)}")
-    for role in TIMES:
+            raise rejection(table, message, f"there is no column for the field {name!r}{near(name, columns)}")
+    for role in TIME_ROLES:
         name = getattr(table, role)
         if isinstance(value := fields.get(name), str) and columns[name].kind in ("integer", "number"):
-            fields[name] = _seconds(value)
+            fields[name] = _to_epoch_seconds(value)
     try:
         headers = header_column.encode(message.headers) if table.headers else None
     except UnicodeEncodeError:
-        raise rejected(table, message, "a header's name has lone surrogates, which are no text") from None
-    identity = columns.get(table.message_id or "")
-    numbered = identity is not None and identity.kind == "integer" and identity.has_default
+        raise rejection(table, message, "a header's name has lone surrogates, which are no text") from None
+    id_column = columns.get(table.message_id or "")
+    is_auto_numbered = id_column is not None and id_column.kind == "integer" and id_column.has_default
     values = [
-        (None if numbered else table.message_id, message.message_id),
+        (None if is_auto_numbered else table.message_id, message.message_id),
         *fields.items(),
         (table.queue, message.name),
         (table.key, message.key),
@@ -139,13 +149,13 @@ def values_of(table: QueueTable, message: Outgoing, columns: Mapping[str, Column
 
 def without_years(duration: str) -> str:
     """Return a duration of ISO 8601 in days. pydantic writes 365 of them as a year, which Postgres takes as longer."""
-    return re.sub(r"P(\d+)Y(?:(\d+)D)?(?=T|$)", lambda one: f"P{365 * int(one[1]) + int(one[2] or 0)}D", duration)
+    return re.sub(r"P(\d+)Y(?:(\d+)D)?(?=T|$)", lambda match: f"P{365 * int(match[1]) + int(match[2] or 0)}D", duration)
 
 
-def _seconds(text: str) -> int | str:
+def _to_epoch_seconds(text: str) -> int | str:
     """Return a time as seconds since 1970. The table judges any other text."""
     try:
-        time = msgspec.convert(text, datetime, dec_hook=decode_date)
+        moment = msgspec.convert(text, datetime, dec_hook=decode_date)
     except msgspec.ValidationError:
         return text
-    return math.ceil(time.replace(tzinfo=time.tzinfo or UTC).timestamp())
+    return math.ceil(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp())

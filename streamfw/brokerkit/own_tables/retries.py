@@ -1,4 +1,4 @@
-"""Remembers the attempts and pauses of retried rows, for tables without those columns."""
+"""Remembers the attempts and delays of retried rows in the process, for tables without those columns."""
 
 from __future__ import annotations
 
@@ -7,68 +7,75 @@ from collections.abc import Iterable
 from typing import Final
 
 from streamfw.brokerkit.leases.rows import LeasedDelivery, RowId
-from streamfw.brokerkit.leases.table import DEAD, DONE, Ending
+from streamfw.brokerkit.leases.table import DEAD, DONE, RowUpdate
 
-from .rows import Spared, TableRow, attempts_after
+from .rows import SkippedRows, TableRow, attempts_to_store
 
-_MOST: Final = 100_000  # beyond so many rows, the oldest one counts from 1 again
-REFUSED = 60.0  # seconds until a row that the table has refused is claimed again
+_MAX_REMEMBERED_ROWS: Final = 100_000  # beyond so many rows, the oldest one counts from 1 again
+REFUSAL_COOLDOWN_SECONDS = 60.0  # until a row that the table has refused is claimed again
 
 
-class Retries:
-    """What one process knows about rows that it has given back. `counts`, `pauses`: the table stores these itself."""
+class RetryMemory:
+    """What one process knows about the rows that it has returned to the table.
 
-    def __init__(self, counts: bool, pauses: bool) -> None:
-        self._counts = counts
-        self._pauses = pauses
+    `stores_attempts`, `stores_delays`: the table stores these itself, so they are not remembered here.
+    """
+
+    def __init__(self, stores_attempts: bool, stores_delays: bool) -> None:
+        self._stores_attempts = stores_attempts
+        self._stores_delays = stores_delays
         self._attempts: dict[RowId, int] = {}
-        self._paused: dict[RowId, tuple[float, str | None]] = {}
-        self._refusal = ("", 0.0)
+        self._delayed: dict[RowId, tuple[float, str | None]] = {}  # the monotonic end of each delay, and its key
+        self._refusal = ("", 0.0)  # the reason of the last refusal, and when its cooldown ends
 
-    def note(self, endings: Iterable[Ending[TableRow]]) -> None:
-        """Note endings before they are written."""
-        for one in endings:
-            if one.after and not self._pauses:
-                self.pause(one.row, one.after)
-            self._attempts.pop(one.row.id, None)
-            if not self._counts and one.kind not in (DONE, DEAD) and (attempts := attempts_after(one)):
-                self._attempts[one.row.id] = attempts
-        while len(self._attempts) > _MOST:
+    def record(self, updates: Iterable[RowUpdate[TableRow]]) -> None:
+        """Record the attempts and delays of updates, before they are written."""
+        for update in updates:
+            if update.delay and not self._stores_delays:
+                self.delay_row(update.row, update.delay)
+            self._attempts.pop(update.row.id, None)
+            if (
+                not self._stores_attempts
+                and update.action not in (DONE, DEAD)
+                and (attempts := attempts_to_store(update))
+            ):
+                self._attempts[update.row.id] = attempts
+        while len(self._attempts) > _MAX_REMEMBERED_ROWS:
             del self._attempts[next(iter(self._attempts))]
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Forget all rows, because their ids may belong to new ones."""
         self._attempts = {}
-        self._paused = {}
+        self._delayed = {}
         self._refusal = ("", 0.0)
 
-    def pause(self, row: LeasedDelivery, seconds: float) -> None:
-        """Keep this process from a row, and from its key if it has a lane."""
-        self._paused[row.id] = time.monotonic() + seconds, None if row.lane is None else row.key
+    def delay_row(self, row: LeasedDelivery, seconds: float) -> None:
+        """Make this process skip a row for `seconds`, and also its key if it has a lane."""
+        self._delayed[row.id] = time.monotonic() + seconds, None if row.lane is None else row.key
 
-    def refuse(self, row_id: RowId, key: str | None, why: str) -> None:
-        """Keep this process for a while from a row that the table refuses, and from this key."""
-        until = time.monotonic() + REFUSED
-        self._paused[row_id] = (until, key)
-        self._refusal = (why, until)
+    def record_refusal(self, row_id: RowId, key: str | None, reason: str) -> None:
+        """Make this process skip a row that the table refuses, and this key, for a while."""
+        until = time.monotonic() + REFUSAL_COOLDOWN_SECONDS
+        self._delayed[row_id] = (until, key)
+        self._refusal = (reason, until)
 
     @property
     def trouble(self) -> str | None:
-        """The reason why the last refused row is still left alone, or None."""
-        why, until = self._refusal
-        return why if time.monotonic() < until else None
+        """The reason why the last refused row is still skipped, or None."""
+        reason, until = self._refusal
+        return reason if time.monotonic() < until else None
 
-    def count(self, rows: Iterable[TableRow]) -> None:
+    def restore_attempts(self, rows: Iterable[TableRow]) -> None:
         """Add the earlier attempts to claimed rows."""
         for row in rows if self._attempts else ():
             row.attempt += self._attempts.pop(row.id, 0)
 
-    def spared(self) -> Spared:
-        """Return the rows whose pause still lasts."""
+    def rows_to_skip(self) -> SkippedRows:
+        """Return the rows whose delay still lasts."""
         now = time.monotonic()
-        self._paused = {row_id: pause for row_id, pause in self._paused.items() if pause[0] > now}
-        return {row_id: key for row_id, (_, key) in self._paused.items()}
+        self._delayed = {row_id: delay for row_id, delay in self._delayed.items() if delay[0] > now}
+        return {row_id: key for row_id, (_, key) in self._delayed.items()}
 
     def next_due(self) -> float | None:
-        """Return the seconds until the next pause ends, or None."""
-        return min([until for until, _ in self._paused.values()]) - time.monotonic() if self._paused else None
+        """Return the seconds until the next delay ends, or None."""
+        return min([until for until, _ in self._delayed.values()]) - time.monotonic() if self._delayed else None

@@ -1,4 +1,8 @@
-"""Routes from the names of messages to a service's tables."""
+"""Routes from the names of messages to a service's own tables.
+
+A database broker stores a message in its standard table, unless a *route* leads its name to a `QueueTable`. Routes come
+from the broker's option ``routes``, and from the app's subscribers and publishers.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,16 @@ from .options import QueueTable
 __all__ = ["Answers", "FindsTables", "Reader", "RoutesTables", "TableRoutes"]
 
 Answers: TypeAlias = Sequence[PublishError | None]
-_INTERNAL: Final = (REPLY_PREFIX, BROADCAST_PREFIX, ON_DEAD_LETTER, "outbox.", "schedule.")
-_PUBLISHED: Final = ("queue", "due", "priority", "key", "headers", "message_id", "created")
+_INTERNAL_PREFIXES: Final = (REPLY_PREFIX, BROADCAST_PREFIX, ON_DEAD_LETTER, "outbox.", "schedule.")
+# The roles whose columns a publish writes.
+_PUBLISHED_ROLES: Final = ("queue", "due", "priority", "key", "headers", "message_id", "created")
 
 
 class Reader(msgspec.Struct, frozen=True):
-    """The rows of one name, as commands see them: those of a subscription, or of a route whose subscriber is unknown.
-    `is_pattern`: the names are in the table's column for them."""
+    """A queue in a service's table, as commands see it: that of a subscription, or of a route without a known one.
+
+    `is_pattern`: `name` is a pattern, and the actual names are in the table's ``queue`` column.
+    """
 
     name: str
     table: QueueTable
@@ -37,13 +44,20 @@ class Reader(msgspec.Struct, frozen=True):
     is_pattern: bool = False
 
 
-def _reader(one: Subscription) -> Reader | None:
-    if not isinstance(one.source, QueueTable):
+def _reader_of_subscription(subscription: Subscription) -> Reader | None:
+    if not isinstance(subscription.source, QueueTable):
         return None
-    return Reader(one.name, one.source, one.group, one.listed_at, one.ordered_by is not None)
+    return Reader(
+        subscription.name,
+        subscription.source,
+        subscription.group,
+        subscription.listed_at,
+        subscription.ordered_by is not None,
+    )
 
 
-def _routed(name: str, table: QueueTable) -> Reader:
+def _reader_of_route(name: str, table: QueueTable) -> Reader:
+    """Return the reader for a route whose subscriber is unknown. It assumes the default name for dead letters."""
     return Reader(name, msgspec.structs.replace(table, name=name), dead_letter=f"{name}.dead")
 
 
@@ -59,7 +73,7 @@ class TableRoutes:
             self.given = msgspec.convert({} if routes is None else routes, dict[str, QueueTable], strict=False)
         except msgspec.ValidationError as error:
             raise ValueError(f"routes: names or patterns with a QueueTable each are needed: {error}") from None
-        refuse([f"routes[{name!r}]: {one}" for name, table in self.given.items() for one in table.mistakes()])
+        refuse([f"routes[{name!r}]: {mistake}" for name, table in self.given.items() for mistake in table.mistakes()])
         self._patterns = {name: table for name, table in self.given.items() if not set(name).isdisjoint("*?[")}
         self._exact = {name: table for name, table in self.given.items() if name not in self._patterns}
         self._subscribed: dict[tuple[str, str], Reader] = {}
@@ -70,51 +84,68 @@ class TableRoutes:
 
     def table_of(self, name: str) -> QueueTable | None:
         """Return the table for messages to `name`. None: the broker's standard table."""
-        if name in self._exact or name.startswith(_INTERNAL) or name.endswith(".dead"):
+        if name in self._exact or name.startswith(_INTERNAL_PREFIXES) or name.endswith(".dead"):
             return self._exact.get(name)
         return next((table for pattern, table in self._patterns.items() if fnmatchcase(name, pattern)), None)
 
     def add(self, table: QueueTable) -> str | None:
         """Route the name of a subscriber's or publisher's table to it. Return why that is impossible."""
-        known = self._exact.get(table.name, table)
-        roles = {role: column for role, column in known.roles.items() if role in _PUBLISHED}
-        if known.table != table.table:
-            return f"{table.name!r} leads to the tables {known.table!r} and {table.table!r}: give one another name="
-        for role, column in (("payload", known.payload), *roles.items()):
+        existing = self._exact.get(table.name, table)
+        roles = {role: column for role, column in existing.roles.items() if role in _PUBLISHED_ROLES}
+        if existing.table != table.table:
+            return f"{table.name!r} leads to the tables {existing.table!r} and {table.table!r}: give one another name="
+        for role, column in (("payload", existing.payload), *roles.items()):
             if table.roles.get(role, column if role in roles else None) != column:
                 return f"{table.name!r} leads to table {table.table!r} with two different {role}=: make them the same"
-        if None not in (known.status, table.status) and known.status_pending != table.status_pending:
+        if None not in (existing.status, table.status) and existing.status_pending != table.status_pending:
             return f"{table.name!r} leads to table {table.table!r} with two status_pending=: give one another name="
         merged = msgspec.structs.replace(table, **roles)
         if table.status is None:
-            merged = msgspec.structs.replace(merged, status=known.status, status_pending=known.status_pending)
+            merged = msgspec.structs.replace(merged, status=existing.status, status_pending=existing.status_pending)
         self._exact[table.name] = merged
         self.has_tables = True
         return None
 
     def note(self, subscription: Subscription) -> None:
         """Remember the group and the dead letters of a subscription to a table."""
-        if (reader := _reader(subscription)) is not None:
+        if (reader := _reader_of_subscription(subscription)) is not None:
             self._subscribed[reader.name, reader.group] = reader
 
     def readers(self, subscriptions: Sequence[Subscription] = ()) -> list[Reader]:
         """Return the known subscriptions to tables and these, and the routes to other rows."""
-        given = {(one.name, one.group): one for one in map(_reader, subscriptions) if one is not None}
-        found = list((self._subscribed | given).values())
+        requested = {
+            (reader.name, reader.group): reader
+            for reader in map(_reader_of_subscription, subscriptions)
+            if reader is not None
+        }
+        readers = list((self._subscribed | requested).values())
         for name, table in (*self._exact.items(), *self._patterns.items()):
-            if any(one.table.table == table.table and (not table.queue or one.name == name) for one in found):
+            if any(
+                reader.table.table == table.table and (not table.queue or reader.name == name) for reader in readers
+            ):
                 continue
             if name not in self._patterns:
-                found.append(_routed(name, table))
+                readers.append(_reader_of_route(name, table))
             else:
-                found.append(Reader(name, table, is_pattern=True) if table.queue else _routed(table.name, table))
-        return found
+                readers.append(
+                    Reader(name, table, is_pattern=True) if table.queue else _reader_of_route(table.name, table)
+                )
+        return readers
 
     def matching(self, pattern: Reader, names: Sequence[str], others: Sequence[Reader]) -> list[Reader]:
-        """Return a reader for each of the `names` in a table that its `pattern` leads there, and the `others` lack."""
-        known = {one.name for one in others}
-        first = {name: next((one for one in self._patterns if fnmatchcase(name, one)), None) for name in names}
-        return [_routed(name, pattern.table) for name in names if name not in known and first[name] == pattern.name]
+        """Return a reader for each of the `names` whose first matching pattern is `pattern`, unless `others`
+        has one.
+        """
+        known_names = {reader.name for reader in others}
+        first_pattern = {
+            name: next((candidate for candidate in self._patterns if fnmatchcase(name, candidate)), None)
+            for name in names
+        }
+        return [
+            _reader_of_route(name, pattern.table)
+            for name in names
+            if name not in known_names and first_pattern[name] == pattern.name
+        ]
 
     def reader_for(self, subscription: Subscription) -> Reader | None:
         """Return the reader with the name and the group of a subscription. None: it has no table of the service."""
@@ -125,23 +156,29 @@ class TableRoutes:
 
     def reader_of(self, name: str) -> Reader | None:
         """Return the reader of the rows that were published to `name`, or whose table has this name."""
-        known = next((one for one in self.readers() if one.name == name and not one.is_pattern), None)
-        table = self.table_of(name) or next((one for one in self.given.values() if one.name == name), None)
-        return known or (None if table is None else _routed(name, table))
+        subscribed = next((reader for reader in self.readers() if reader.name == name and not reader.is_pattern), None)
+        table = self.table_of(name) or next((routed for routed in self.given.values() if routed.name == name), None)
+        return subscribed or (None if table is None else _reader_of_route(name, table))
 
     def dying_at(self, dead_letter: str) -> list[Reader]:
         """Return the readers whose dead letters are at this name."""
-        usual = self.reader_of(dead_letter.removesuffix(".dead"))
-        return [one for one in dict.fromkeys([*self.readers(), usual]) if one and one.dead_letter == dead_letter]
+        default_reader = self.reader_of(dead_letter.removesuffix(".dead"))
+        return [
+            reader
+            for reader in dict.fromkeys([*self.readers(), default_reader])
+            if reader and reader.dead_letter == dead_letter
+        ]
 
     def mistakes(self, subscription: Subscription) -> Iterator[str]:
         """Yield the names at which a subscriber would miss messages because of a route."""
         name = subscription.name
-        dead = subscription.dead_letter
+        dead_letter = subscription.dead_letter
         if not isinstance(subscription.source, QueueTable) and (table := self.table_of(name)):
             yield f"messages to {name!r} go to table {table.table!r}: subscribe to that QueueTable, or change the route"
-        if dead is not None and (table := self.table_of(dead)):
-            yield f"dead letters follow no route, and {dead!r} leads to table {table.table!r}: change dead_letter="
+        if dead_letter is not None and (table := self.table_of(dead_letter)):
+            yield (
+                f"dead letters follow no route, and {dead_letter!r} leads to table {table.table!r}: change dead_letter="
+            )
 
     async def divided(
         self,
@@ -149,20 +186,25 @@ class TableRoutes:
         standard: Callable[[Sequence[Outgoing]], Awaitable[Answers]],
         own: Callable[[QueueTable, Sequence[Outgoing]], Awaitable[Answers]],
     ) -> list[PublishError | None]:
-        """Store messages with one call per table, one after another. Return one answer per message."""
+        """Store messages with one call per table, one after another. Return an error or None for each message.
+
+        `standard` stores messages in the standard table, and `own` in a table of the service.
+        """
         if len(messages) == 1:
             table = self.table_of(messages[0].name)
             return list(await (standard(messages) if table is None else own(table, messages))) or [None]
         tables = {name: self.table_of(name) for name in {message.name for message in messages}}
-        places: dict[QueueTable | None, list[int]] = {}
-        for place, message in enumerate(messages):
-            places.setdefault(tables[message.name], []).append(place)
-        answers: list[PublishError | None] = [None] * len(messages)
-        for table, some in places.items():
-            part = [messages[place] for place in some]
-            for place, answer in zip(some, await (standard(part) if table is None else own(table, part)), strict=False):
-                answers[place] = answer
-        return answers
+        indexes_by_table: dict[QueueTable | None, list[int]] = {}
+        for index, message in enumerate(messages):
+            indexes_by_table.setdefault(tables[message.name], []).append(index)
+        results: list[PublishError | None] = [None] * len(messages)
+        for table, indexes in indexes_by_table.items():
+            batch = [messages[index] for index in indexes]
+            for index, result in zip(
+                indexes, await (standard(batch) if table is None else own(table, batch)), strict=False
+            ):
+                results[index] = result
+        return results
 
 
 class FindsTables(Contract):

@@ -1,12 +1,11 @@
 """Rows of a table with columns by role, and the base of a back end's statements for them.
 
-Theory of operation
-    A *fence* proves that a leased row is still ours. It is the claim's token. Without a token column, it is the value
-    of ``leased_until`` itself, in microseconds since 1970: another process can only claim the row after that time, so
-    it writes a later one. A renewal changes that fence, so the client chooses the new value, and accepts the old and
-    the new one until the answer has come. Rows are not renewed while they are being settled.
+A *fence* proves that a leased row is still ours. It is the claim's token. Without a token column, it is the value of
+``leased_until`` itself, in microseconds since 1970: another process can only claim the row after that time, so it
+writes a later one. A renewal changes that fence, so the client chooses the new value, and accepts the old and the new
+one until the reply has come. Rows are not renewed while they are being settled.
 
-    A row without fences is held by a lock. Statements then only require that it has not ended.
+A row without fences is owned through a lock. Statements then only require that it is not finished.
 """
 
 from __future__ import annotations
@@ -19,14 +18,16 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery, RowId, Version
-from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, Table
+from streamfw.brokerkit.leases.table import BACK, DEFER, RowUpdate, TableStatements
 from streamfw.brokerkit.suspects import ALONE, SURVIVED
 from streamfw.errors import BrokerRefused
 
-PENDING: Final = "streamfw: the row is still pending after its end, because of where=, on_done=, on_dead= or a trigger"
+STILL_PENDING_TEXT: Final = (
+    "streamfw: the row is still pending after its end, because of where=, on_done=, on_dead= or a trigger"
+)
 
-Spared: TypeAlias = Mapping[RowId, str | None]
-"""Rows that a claim must leave alone. In an ordered claim, all rows of the keys here wait too."""
+SkippedRows: TypeAlias = Mapping[RowId, str | None]
+"""The rows that a claim must skip, each with its key or None. An ordered claim skips all rows of these keys too."""
 
 
 class TableRow(LeasedDelivery, gc=False, kw_only=True):
@@ -36,7 +37,8 @@ class TableRow(LeasedDelivery, gc=False, kw_only=True):
     - `leased_at`: without a token column, the first fence and the monotonic time at which it was requested.
     - `fault`: why it cannot be delivered. It then becomes a dead letter.
     - `due`: the later of its times for ``created=`` and ``due=``.
-    - `expired`: its last lease has expired. `moves`: see `Moves`.
+    - `expired`: its last lease has expired. `moves`: how often the server had changed at its claim; see
+      `FailoverCounter`.
     """
 
     priority: int = 0
@@ -55,29 +57,30 @@ class TableRow(LeasedDelivery, gc=False, kw_only=True):
         return self.due
 
 
-class Obstacle(NamedTuple):
+class UnclaimableRow(NamedTuple):
     """A row that no claim can take. `key`: the key that has to wait for it."""
 
     id: RowId
     key: str | None
-    why: str
+    reason: str
 
 
 class Obstructed(BrokerRefused):
     """A claim has failed because of these rows, and may succeed without them."""
 
-    rows: Sequence[Obstacle] = ()
+    rows: Sequence[UnclaimableRow] = ()
 
 
 class StillPending(BrokerRefused):
-    """A row would be claimed again after its end, so its settlement is rolled back."""
+    """A row would be claimed again after it was finished, so its settlement is rolled back."""
 
 
-class Rows(Table[TableRow], Protocol):
-    """The statements of one subscription in one form."""
+class OwnTableStatements(TableStatements[TableRow], Protocol):
+    """The statements of one subscription, in one form of claiming: by lease, row lock or advisory lock."""
 
-    async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
-        """Claim up to `want` rows, and return them in their order. A body of more than `inline` bytes may be None.
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Claim up to `limit` rows, and return them in their order. A body of more than `max_inline_bytes` bytes may be
+        None.
 
         An ordered claim takes the first rows of keys that no other claim holds, and sets their `lane`. May raise
         `Obstructed`.
@@ -88,99 +91,112 @@ class Rows(Table[TableRow], Protocol):
         `since`, the monotonic time before the last claim."""
 
 
-def attempts_after(ending: Ending[TableRow]) -> int:
-    """Return the value for the column of attempts."""
-    return ending.row.attempt - (ending.kind in (BACK, DEFER))
+def attempts_to_store(update: RowUpdate[TableRow]) -> int:
+    """Return the value for the column of attempts. A release or a deferral does not count as an attempt."""
+    return update.row.attempt - (update.action in (BACK, DEFER))
 
 
-def recoveries(attempt: int, attempts: int | None) -> int:
+def estimate_recovered(attempt: int, max_attempts: int | None) -> int:
     """Return `LeasedDelivery.recovered` for a row whose last lease has expired, in a table that does not count that.
 
-    The first delivery beyond the attempts is made alone. So a row that comes again after it has killed its process. A
-    suspect that is given back has to keep an expired lease, or it would look innocent.
+    The first delivery beyond the attempts is made alone. So a row that comes again after that one has killed its
+    process. A suspect that is released has to keep an expired lease, or it would look innocent.
     """
-    if attempts is None or attempt <= (last := max(attempts, 2)):  # one crash makes no suspect
+    if max_attempts is None or attempt <= (last_attempt := max(max_attempts, 2)):  # one crash makes no suspect
         return min(attempt - 1, ALONE // 2)
-    return SURVIVED if attempt == last + 1 else ALONE
+    return SURVIVED if attempt == last_attempt + 1 else ALONE
 
 
-def _repeated(rows: Sequence[TableRow]) -> int:
-    """Return the first place whose id occurs earlier, or 0. Statements answer by id, so a row that was claimed again
-    must not share one with its stale delivery."""
+def _first_duplicate_index(rows: Sequence[TableRow]) -> int:
+    """Return the first index whose id occurs earlier in `rows`, or 0 if there is none.
+
+    Statements report by id, so a row that was claimed again must not share a statement with its stale delivery.
+    """
     ids = [row.id for row in rows]
     if len(set(ids)) == len(ids):
         return 0
-    first: dict[RowId, int] = {}
-    return next(place for place, row_id in enumerate(ids) if first.setdefault(row_id, place) != place)
+    first_index: dict[RowId, int] = {}
+    return next(index for index, row_id in enumerate(ids) if first_index.setdefault(row_id, index) != index)
 
 
 class FencedRows(ABC):
-    """Keeps the fences of rows for a back end's `Rows`. `by_time`: the table has no token column."""
+    """Maintains the fences of rows for a back end's `OwnTableStatements`.
 
-    def __init__(self, by_time: bool) -> None:
-        self._by_time = by_time
+    `fences_by_time`: the table has no token column.
+    """
+
+    def __init__(self, fences_by_time: bool) -> None:
+        self._fences_by_time = fences_by_time
         self._settling: set[RowId] = set()
 
-    def fence(self, rows: Sequence[TableRow], claim: Claim, untils: Sequence[int], sent: float) -> None:
-        """Note that rows were leased. `untils`: their ``leased_until``. `sent`: when the statement was sent."""
-        shared = {until: ((until if self._by_time else claim.token,), (until, sent)) for until in set(untils)}
-        for row, until in zip(rows, untils, strict=True):
-            row.fences, row.leased_at = shared[until]
+    def set_fences(self, rows: Sequence[TableRow], claim: Claim, expiries: Sequence[int], sent_at: float) -> None:
+        """Record that rows were leased. `expiries`: their ``leased_until``. `sent_at`: when the statement was sent."""
+        # Rows with the same expiry share their two tuples.
+        by_expiry = {
+            until: ((until if self._fences_by_time else claim.token,), (until, sent_at)) for until in set(expiries)
+        }
+        for row, until in zip(rows, expiries, strict=True):
+            row.fences, row.leased_at = by_expiry[until]
 
     async def renew(self, rows: Sequence[TableRow]) -> Collection[RowId]:
-        """See `HeldLeases.renew`."""
+        """Extend the leases of rows that are not being settled, and return the ids of the renewed ones.
+
+        If the expiry is the fence, a row has its old and its new fence until the reply confirms the new one.
+        """
         rows = [row for row in rows if row.id not in self._settling]
-        untils = []
-        for row in rows if self._by_time else ():
+        expiries = []
+        for row in rows if self._fences_by_time else ():
             assert row.leased_at is not None
-            first, sent = row.leased_at
-            untils.append(first + 1_000_000 * math.ceil(time.monotonic() - sent))  # any column can store whole seconds
-            row.fences += (untils[-1],)
-        renewed = await self._renew(rows, untils)
-        for row, until in zip(rows, untils, strict=False):
+            first_expiry, sent_at = row.leased_at
+            # Any column can store whole seconds.
+            expiries.append(first_expiry + 1_000_000 * math.ceil(time.monotonic() - sent_at))
+            row.fences += (expiries[-1],)
+        renewed = await self._renew(rows, expiries)
+        for row, until in zip(rows, expiries, strict=False):
             if row.id in renewed:
                 row.fences = (until,)
         return renewed
 
-    async def finish(self, rows: Sequence[TableRow]) -> int:
-        """See `Table.finish`."""
-        if place := _repeated(rows):
-            return await self.finish(rows[:place]) + await self.finish(rows[place:])
-        with self._unrenewed(rows):
+    async def acknowledge(self, rows: Sequence[TableRow]) -> int:
+        """Settle acknowledged rows, and return how many were still owned. A repeated id needs a second statement."""
+        if split_at := _first_duplicate_index(rows):
+            return await self.acknowledge(rows[:split_at]) + await self.acknowledge(rows[split_at:])
+        with self._without_renewal(rows):
             return await self._finish(rows)
 
-    async def write(self, endings: Sequence[Ending[TableRow]], timeout: float | None = None) -> Collection[RowId]:
-        """See `Table.write`."""
-        rows = [one.row for one in endings]
-        if place := _repeated(rows):
-            return {*await self.write(endings[:place], timeout), *await self.write(endings[place:], timeout)}
-        with self._unrenewed(rows):
-            return await self._write(endings, timeout)
+    async def write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None = None) -> Collection[RowId]:
+        """Write any outcomes, and return the ids of the rows still owned. A repeated id needs a second statement."""
+        rows = [update.row for update in updates]
+        if split_at := _first_duplicate_index(rows):
+            return {*await self.write(updates[:split_at], timeout), *await self.write(updates[split_at:], timeout)}
+        with self._without_renewal(rows):
+            return await self._write(updates, timeout)
 
     @contextmanager
-    def _unrenewed(self, rows: Sequence[TableRow]) -> Generator[None, None, None]:
-        ids = [row.id for row in rows] if self._by_time else []
+    def _without_renewal(self, rows: Sequence[TableRow]) -> Generator[None, None, None]:
+        """Exclude rows from renewals while they are being settled, if a renewal would change their fence."""
+        ids = [row.id for row in rows] if self._fences_by_time else []
         self._settling.update(ids)
         try:
             yield
         finally:
             self._settling.difference_update(ids)
 
-    async def mark(self, row: TableRow, recovered: int) -> None:  # noqa: B027 - see `recoveries`
-        """See `HeldLeases.mark`. No column stores it."""
+    async def store_recovered(self, row: TableRow, recovered: int) -> None:  # noqa: B027 - see `estimate_recovered`
+        """Do nothing, because no column stores the count of recoveries."""
 
-    async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        """See `LeaseTable.end_late`. The id may belong to a new row by now, so a late success ends nothing."""
+    async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+        """Remove nothing. An id may belong to a new row by now, so a late success has no effect here."""
         return 0, ()
 
     @abstractmethod
-    async def _renew(self, rows: Sequence[TableRow], untils: Sequence[int]) -> Collection[RowId]:
-        """Renew rows that are not locked. `untils`: their new ``leased_until``, if that is the fence."""
+    async def _renew(self, rows: Sequence[TableRow], expiries: Sequence[int]) -> Collection[RowId]:
+        """Renew rows that are not locked. `expiries`: their new ``leased_until``, if that is the fence."""
 
     @abstractmethod
     async def _finish(self, rows: Sequence[TableRow]) -> int:
-        """See `Table.finish`."""
+        """Run the statement of `acknowledge`. No id occurs twice."""
 
     @abstractmethod
-    async def _write(self, endings: Sequence[Ending[TableRow]], timeout: float | None) -> Collection[RowId]:
-        """See `Table.write`."""
+    async def _write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None) -> Collection[RowId]:
+        """Run the statements of `write`. No id occurs twice."""

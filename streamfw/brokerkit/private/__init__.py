@@ -53,11 +53,11 @@ class PrivateParts:
     def problem(self) -> str | None:
         """What is missing, what is lost, and how to mend it. None if the library has all the names, or is not
         installed, which its import reports."""
-        missing = [name for owner, names in self.names.items() for name in _missing(owner, names.split())]
+        missing = [name for owner, names in self.names.items() for name in _missing_names(owner, names.split())]
         if not missing:
             return None
         return (
-            f"{self.library} {_installed(self.library)} lacks {', '.join(missing)}, so {self.lost}: "
+            f"{self.library} {_installed_version(self.library)} lacks {', '.join(missing)}, so {self.lost}: "
             f"pip install '{self.library}=={self.works}', or upgrade streamfw"
         )
 
@@ -79,17 +79,21 @@ class PrivateParts:
             self.warn()
 
 
-def _missing(owner: str, names: list[str]) -> Iterator[str]:
+def _missing_names(owner: str, names: list[str]) -> Iterator[str]:
+    """Yield those of `names` that `owner` lacks, or `owner` itself if it is gone.
+
+    See `PrivateParts` for the notation.
+    """
     module, _, path = owner.partition(":")
     package = module.partition(".")[0]
     try:
-        found: object = import_module(module)
+        target: object = import_module(module)
         for part in filter(None, path.removesuffix("()").split(".")):
-            found = getattr(found, part)
-            if package not in [home.partition(".")[0] for home, _ in _definitions(found)]:
+            target = getattr(target, part)
+            if package not in [module_name.partition(".")[0] for module_name, _ in _definitions(target)]:
                 return  # a tracer or a test has replaced it, which tells nothing about the library
-        if path.endswith("()") and callable(found):
-            found = found()
+        if path.endswith("()") and callable(target):
+            target = target()
     except (ImportError, AttributeError) as error:
         if not isinstance(error, ModuleNotFoundError) or error.name != package:
             yield f"{module}.{path}".removesuffix("()").removesuffix(".")
@@ -97,44 +101,46 @@ def _missing(owner: str, names: list[str]) -> Iterator[str]:
     except Exception:
         log.debug("%s cannot be examined", owner, exc_info=True)  # a wrapper may expect arguments
         return
-    label = type(found).__name__ if path.endswith("()") else path or module
+    label = type(target).__name__ if path.endswith("()") else path or module
     for name in names:
-        if not any(_has(found, one) for one in name.split("|")):
+        if not any(_has_name(target, alternative) for alternative in name.split("|")):
             yield f"{label}.{name.partition('|')[0]}"
 
 
 def _definitions(owner: object) -> list[tuple[str, str]]:
     """Return the module and the name of a function, or of a class and its bases."""
     if isinstance(owner, type):
-        return [(kind.__module__, kind.__name__) for kind in owner.__mro__]
+        return [(cls.__module__, cls.__name__) for cls in owner.__mro__]
     function = inspect.unwrap(owner) if callable(owner) else owner
     if inspect.isfunction(function) or inspect.ismethod(function):
         return [(getattr(function, "__globals__", {}).get("__name__", ""), function.__name__)]
     return []
 
 
-def _has(owner: object, name: str) -> bool:
+def _has_name(owner: object, name: str) -> bool:
+    """Return whether `owner` has this attribute, or its code assigns it (a class) or mentions it (a function)."""
     if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
         return True
     if isinstance(owner, type):
-        return any(_assigns(code, name) for code in _code_of(owner))
+        return any(_assigns_attribute(code, name) for code in _code_of(owner))
     return any(name in (*code.co_names, *code.co_cellvars, *code.co_consts) for code in _code_of(owner))
 
 
 def _code_of(owner: object) -> Iterator[CodeType]:
     """Yield the code of a function, or of the methods of a class: first as it is, and then as its file has it. A
     wrapper may hide the original."""
-    members = [one for kind in owner.__mro__ for one in vars(kind).values()] if isinstance(owner, type) else [owner]
+    members = [member for cls in owner.__mro__ for member in vars(cls).values()] if isinstance(owner, type) else [owner]
     for function in filter(inspect.isroutine, members):
         if isinstance(code := getattr(inspect.unwrap(function), "__code__", None), CodeType):
             yield code
     for module, name in _definitions(owner):
-        for code in _within(_as_in_file(module)):
+        for code in _nested_code(_module_code(module)):
             if code.co_name == name:
-                yield from _within(code)
+                yield from _nested_code(code)
 
 
-def _as_in_file(module: str) -> CodeType | None:
+def _module_code(module: str) -> CodeType | None:
+    """Return the code of a module as its file has it, without later patches, or None."""
     loader: Any = getattr(sys.modules.get(module), "__loader__", None)
     with suppress(AttributeError, ImportError, OSError):  # an import hook may have put its own loader there
         code: CodeType | None = loader.get_code(module)
@@ -144,20 +150,23 @@ def _as_in_file(module: str) -> CodeType | None:
     return None
 
 
-def _within(code: object) -> Iterator[CodeType]:
+def _nested_code(code: object) -> Iterator[CodeType]:
+    """Yield a code object and all that are nested in it."""
     if isinstance(code, CodeType):
         yield code
         for constant in code.co_consts:
-            yield from _within(constant)
+            yield from _nested_code(constant)
 
 
-def _assigns(code: CodeType, name: str) -> bool:
+def _assigns_attribute(code: CodeType, name: str) -> bool:
     if name not in code.co_names:
         return False
-    return any(step.opname == "STORE_ATTR" and step.argval == name for step in dis.get_instructions(code))
+    return any(
+        instruction.opname == "STORE_ATTR" and instruction.argval == name for instruction in dis.get_instructions(code)
+    )
 
 
-def _installed(library: str) -> str:
+def _installed_version(library: str) -> str:
     from importlib.metadata import PackageNotFoundError, version
 
     try:

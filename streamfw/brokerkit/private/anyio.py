@@ -1,4 +1,4 @@
-"""What streamfw uses of anyio beyond its documents."""
+"""The undocumented parts of anyio that streamfw uses. Each `PrivateParts` checks that they still exist."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.util.waiting import run_in
+from streamfw.util.waiting import run_in_loop
 
 WORKER_THREADS: Final = PrivateParts(
     "anyio",
@@ -30,14 +30,14 @@ SCOPES: Final = PrivateParts(
 )
 
 
-def scope_around(scope: object) -> object:
+def parent_scope(scope: object) -> object:
     """Return the cancel scope in which `scope` was entered, or None."""
     if scope is not None and not hasattr(scope, "_parent_scope"):
         SCOPES.warn()
     return getattr(scope, "_parent_scope", None)
 
 
-def state_of_thread() -> Any:
+def thread_locals() -> Any:
     """Return the ``threading.local`` in which anyio remembers the loop of a thread."""
     from anyio._core._eventloop import threadlocals
 
@@ -45,24 +45,27 @@ def state_of_thread() -> Any:
 
 
 @contextmanager
-def claimed_for(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
     """Let ``anyio.from_thread`` lead from this thread to `loop`."""
     from anyio._core._eventloop import claim_worker_thread
 
-    with claim_worker_thread(_backend(), loop):
-        state_of_thread().current_cancel_scope = _backend().create_cancel_scope()
+    with claim_worker_thread(_nonblocking_backend(), loop):
+        thread_locals().current_cancel_scope = _nonblocking_backend().create_cancel_scope()
         yield
 
 
 @cache
-def _backend() -> Any:
-    """anyio's own would block the thread, which the coroutine may need."""
+def _nonblocking_backend() -> Any:
+    """Return anyio's back end for asyncio, with another ``run_async_from_thread``.
+
+    anyio's own would block the calling thread, which the coroutine may need.
+    """
     from anyio._core._eventloop import get_async_backend
 
     def run_async_from_thread(
         func: Callable[..., Coroutine[Any, Any, object]], args: tuple[object, ...], token: Any
     ) -> object:
-        return run_in(token or state_of_thread().current_token.native_token, func(*args))
+        return run_in_loop(token or thread_locals().current_token.native_token, func(*args))
 
     return type(
         "Backend", (get_async_backend("asyncio"),), {"run_async_from_thread": staticmethod(run_async_from_thread)}

@@ -1,4 +1,7 @@
-"""What streamfw uses of Django beyond its documents. This module does not import Django."""
+"""The undocumented parts of Django that streamfw uses. Each `PrivateParts` checks those of one feature.
+
+This module does not import Django.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ from functools import cache
 from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.util.django_tests import tests_are_started
+from streamfw.util.django_tests import is_django_test_process
 
-_WORKS: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"
+_KNOWN_GOOD_VERSION: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"
 _CONNECTION: Final = "django.db.backends.base.base:BaseDatabaseWrapper"
 
 TRANSACTIONS: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "its ORM cannot share the transaction of a message",
     {
         _CONNECTION: "connection in_atomic_block inc_thread_sharing needs_rollback queries_log run_on_commit "
@@ -25,7 +28,7 @@ TRANSACTIONS: Final = PrivateParts(
 )
 CALLERS: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "using= cannot take its connections",
     {
         _CONNECTION: "close_if_health_check_failed connection ensure_connection in_atomic_block needs_rollback "
@@ -34,7 +37,7 @@ CALLERS: Final = PrivateParts(
 )
 CONNECTIONS: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "handlers may keep a connection that is lost, or that they have left in a transaction",
     {
         _CONNECTION: "close_if_health_check_failed close_if_unusable_or_obsolete connection errors_occurred "
@@ -43,19 +46,19 @@ CONNECTIONS: Final = PrivateParts(
 )
 OUTSIDE_WRITES: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "no warning tells of a write outside of a handler's transaction",
     {_CONNECTION: "execute_wrappers"},
 )
 WRITE_LOCKS: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "a handler's transaction on SQLite may fail with 'database is locked'",
     {"django.db.backends.sqlite3.base:DatabaseWrapper": "allow_thread_sharing transaction_mode"},
 )
 TEST_CASES: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "messages cannot follow the transaction of a test",
     {
         _CONNECTION: "atomic_blocks run_on_commit savepoint_commit",
@@ -64,24 +67,24 @@ TEST_CASES: Final = PrivateParts(
 )
 _TEST_ENVIRONMENT: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "tests reach the real brokers, unless `manage.py test` or pytest-django runs them",
     {"django.test.utils": "_TestState", "django.test.utils:setup_test_environment": "saved_data"},
 )
 _TEST_GUARD: Final = PrivateParts(
     "Django",
-    _WORKS,
+    _KNOWN_GOOD_VERSION,
     "live=True does not know the class of the running test, and may refuse a database that it lists",
     {"django.test.testcases:SimpleTestCase.ensure_connection_patch_method": "cls", _CONNECTION: "ensure_connection"},
 )
 
 
 @cache
-def task_results(package: str) -> PrivateParts:
+def task_result_parts(package: str) -> PrivateParts:
     """Return what the results of tasks need of ``django.tasks``, or of its backport ``django_tasks``."""
-    library, works = ("Django", _WORKS) if package == "django.tasks" else ("django-tasks", "0.12.0")
+    library, version = ("Django", _KNOWN_GOOD_VERSION) if package == "django.tasks" else ("django-tasks", "0.12.0")
     names = {f"{package}.base:TaskResult": "_return_value"}
-    return PrivateParts(library, works, "the return value of a task cannot be read", names)
+    return PrivateParts(library, version, "the return value of a task cannot be read", names)
 
 
 def set_return_value(result: object, value: object) -> None:
@@ -97,10 +100,10 @@ def under_django_tests() -> bool:
     is_imported = hasattr(utils, "teardown_test_environment")  # its import may be under way
     if utils and is_imported and _TEST_ENVIRONMENT.warn() and hasattr(utils._TestState, "saved_data"):
         return True
-    return tests_are_started() and bool(sys.modules["django.conf"].settings.configured)
+    return is_django_test_process() and bool(sys.modules["django.conf"].settings.configured)
 
 
-def is_of_test_case(block: Any) -> bool:
+def is_test_case_block(block: Any) -> bool:
     """Return whether an ``atomic()`` is that of a ``TestCase``."""
     return bool(block._from_testcase)
 

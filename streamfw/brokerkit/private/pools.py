@@ -1,4 +1,4 @@
-"""What streamfw uses of the pools of ORMs beyond their documents. This module imports none of them."""
+"""The undocumented parts of the connection pools of ORMs that streamfw uses. This module imports none of them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INVALIDATION: Final = PrivateParts(
     "after a failover, each idle connection of an engine costs a timeout",
     {"sqlalchemy.pool:Pool": "_invalidate"},
 )
-CHECKS: Final = PrivateParts(
+HEALTH_CHECKS: Final = PrivateParts(
     "psycopg-pool",
     "3.3.4",
     "a worker can hang in the health check of Django's pool, if the server has gone silent",
@@ -23,12 +23,15 @@ CHECKS: Final = PrivateParts(
 
 
 def discard_idle(pool: Any) -> None:
-    """Let a pool of SQLAlchemy replace each connection at its next use. ``dispose`` would wait for a silent server."""
+    """Let a pool of SQLAlchemy replace each connection at its next use.
+
+    ``dispose`` would wait for an unresponsive server.
+    """
     if INVALIDATION.warn():
         pool._invalidate(None)
 
 
 def wrap_check(pool: Any, wrapper: Callable[..., object]) -> None:
     """Let a pool of psycopg call ``wrapper(check, connection)`` for its check, if it has one. May be called again."""
-    if CHECKS.warn() and pool._check is not None and getattr(pool._check, "func", None) is not wrapper:
+    if HEALTH_CHECKS.warn() and pool._check is not None and getattr(pool._check, "func", None) is not wrapper:
         pool._check = partial(wrapper, pool._check)

@@ -1,4 +1,4 @@
-"""What the warnings of escapes use of SQLAlchemy beyond its documents."""
+"""The undocumented parts of SQLAlchemy behind the warnings of *escapes*: effects outside of a handler's transaction."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ def has_unflushed(session: Session) -> bool:
     return not session._is_clean()
 
 
-def at_first_new_object(step: Callable[[Session], None]) -> Callable[[Session, object], None]:
-    """Return a listener of ``transient_to_pending`` that calls `step` once per flush, and not for each object."""
+def on_first_new_object(callback: Callable[[Session], None]) -> Callable[[Session, object], None]:
+    """Return a listener of ``transient_to_pending`` that calls `callback` once per flush, and not for each object."""
 
     def listener(session: Session, _: object) -> None:
         if len(session._new) == 1:
-            step(session)
+            callback(session)
 
     return listener

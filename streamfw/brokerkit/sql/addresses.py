@@ -1,4 +1,4 @@
-"""The addresses of brokers, in the table of relays."""
+"""The addresses of the brokers to which apps send through an outbox. They are stored in the table of relays."""
 
 from __future__ import annotations
 
@@ -7,59 +7,64 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress, list_of
+from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress, address_list_name
 from streamfw.contracts.store.relays import KnownRelay
 
-from .database import Dialect, Session, Work, slots
+from .database import Dialect, Session, Work, qmarks
 from .schema import as_key
 from .unique import UniqueKeys
 
 T = TypeVar("T")
 
 
-class _Run(Protocol):
-    def __call__(self, work: Work[T], /) -> Awaitable[T]: ...
+class _WorkRunner(Protocol):
+    def __call__(self, work: Work[T], /) -> Awaitable[T]:
+        """Run `work` with a session, and return its result."""
 
 
-class _Keys(UniqueKeys):
+class _KeyIds(UniqueKeys):
+    """Computes the ids that `UniqueKeys` gives to the keys of a queue."""
+
     def id_of(self, key: str) -> bytes:
         """Return the id of a key's row."""
         return self._prefix + as_key(key)
 
 
 class SqlAddresses(StoredAddresses):
-    """See `StoredAddresses`. `read` and `write` run work, maybe in a caller's transaction."""
+    """`StoredAddresses` in plain SQL. `read` and `write` run a function with a session, maybe in a caller's
+    transaction.
+    """
 
-    def __init__(self, dialect: Dialect, read: _Run, write: _Run) -> None:
+    def __init__(self, dialect: Dialect, read: _WorkRunner, write: _WorkRunner) -> None:
         self._dialect = dialect
         self._read = read
         self._write = write
 
     async def used(self, queue: str) -> Sequence[UsedAddress]:
-        """See `StoredAddresses.used`."""
+        """Return the addresses that relays and apps have stored for an outbox queue, the oldest first."""
 
         async def work(session: Session) -> list[UsedAddress]:
             sql = "select relay, alive_until > ? from streamfw_relay where queue in (?, ?) order by since, id"
-            rows = await session.rows(sql, [await session.now(), queue, list_of(queue)])
+            rows = await session.rows(sql, [await session.now(), queue, address_list_name(queue)])
             relays = [(msgspec.json.decode(raw, type=KnownRelay), alive) for raw, alive in rows]
             return [UsedAddress(relay.app, relay.target, bool(alive)) for relay, alive in relays]
 
         return await self._read(work)
 
     async def note(self, queue: str, app: str, target: str) -> None:
-        """See `StoredAddresses.note`."""
-        name = list_of(queue)
+        """Store that `app` sends to `target` through this queue, unless that is stored already."""
+        name = address_list_name(queue)
         values = [as_key("\0".join([name, app, target])), name, msgspec.json.encode(KnownRelay(app, target))]
         sql = f"insert into streamfw_relay values (?, ?, ?, 0, 0, 0) {self._dialect.on_conflict(['id'])}"
         await self._write(lambda session: session.run(sql, values))
 
     async def latest_key(self, keys: Sequence[tuple[str, str]]) -> int | None:
-        """See `StoredAddresses.latest_key`."""
+        """Return the index of the (queue, key) pair with the latest unique message, or None if no key has a row."""
 
         async def work(session: Session) -> int | None:
-            ids = [_Keys(session, self._dialect, queue).id_of(key) for queue, key in keys]
-            rows = await session.rows(f"select id, listed from streamfw_unique where id in ({slots(ids)})", ids)
-            latest = {row[0]: max(msgspec.json.decode(row[1], type=dict[int, str]), default=0) for row in rows}
-            return ids.index(max(latest, key=latest.__getitem__)) if latest else None
+            ids = [_KeyIds(session, self._dialect, queue).id_of(key) for queue, key in keys]
+            rows = await session.rows(f"select id, listed from streamfw_unique where id in ({qmarks(ids)})", ids)
+            latest_by_id = {row[0]: max(msgspec.json.decode(row[1], type=dict[int, str]), default=0) for row in rows}
+            return ids.index(max(latest_by_id, key=latest_by_id.__getitem__)) if latest_by_id else None
 
         return await self._read(work)

@@ -1,4 +1,8 @@
-"""Status, waiting messages and dead letters of the standard table."""
+"""Reads the status and the waiting messages of the standard table, and manages its dead letters.
+
+``streamfw_consumer`` has one row per group of a queue, and ``streamfw_message`` one row per message and group. Times
+are in units of `SECOND`. In the fragments below, each ``?`` of a condition on time stands for now.
+"""
 
 from __future__ import annotations
 
@@ -13,84 +17,100 @@ from streamfw.contracts.administration import LETTERS_PER_PAGE, DeadLetters, Que
 from streamfw.errors import NotPutBack
 from streamfw.message import DUE, ORIGIN, ORIGIN_GROUP, Headers, Message, original_headers
 
-from .database import SECOND, Database, Record, Session, chunks, slots
+from .database import SECOND, Database, ResultRow, Session, chunks, qmarks
 from .layout import delete_messages
-from .own_administration import restore
-from .queues import Queues
+from .own_administration import restore_own_row
+from .queues import StandardTable
 
-_MOST_IDS = 500  # message ids in one statement
-_CONTENT = "m.message_id, m.message_key, m.attempts, m.created, m.headers, m.body"
-_OF_QUEUE = "from streamfw_consumer c join streamfw_message m on m.consumer = c.id where c.queue = ?"
-_UNCLAIMED = "(m.token is null or m.leased_until <= ?)"
-_READY = "coalesce(m.due, 0) <= ? and coalesce(m.leased_until, 0) <= ?"
-_FREED = "coalesce(m.due, abs(m.leased_until))"  # see `standard_rows`
-_SINCE = f"case when {_FREED} > m.created then {_FREED} else m.created end"
+_MAX_IDS_PER_STATEMENT = 500
+_MESSAGE_COLUMNS = "m.message_id, m.message_key, m.attempts, m.created, m.headers, m.body"
+_FROM_QUEUE = "from streamfw_consumer c join streamfw_message m on m.consumer = c.id where c.queue = ?"
+_IS_UNCLAIMED = "(m.token is null or m.leased_until <= ?)"
+_IS_READY = "coalesce(m.due, 0) <= ? and coalesce(m.leased_until, 0) <= ?"
+_AVAILABLE_AT = "coalesce(m.due, abs(m.leased_until))"  # see `standard_rows`
+_WAITING_SINCE = f"case when {_AVAILABLE_AT} > m.created then {_AVAILABLE_AT} else m.created end"
 # The message in an outbox's row stays due while a relay has the row, retries it, or moves it to another queue.
 _IS_OUTBOX = "substr(c.queue, 1, 7) = 'outbox.' and substr(c.queue, -5) <> '.dead'"
-_WAS_TAKEN = f"m.attempts > 0 or instr(m.headers, '{header_column.FAILED.decode()}') > 0 or instr(c.queue, '.to-') > 0"
-_DUE_AT = f"""instr(m.headers, '"{DUE}"')"""
-_DUE_HEADER = f"case when {_DUE_AT} > 0 then substr(m.headers, {_DUE_AT} + {len(DUE) + 4}, 14) * {SECOND} end"
-_OUTBOX_SINCE = f"""case when {_WAS_TAKEN} then case when {_DUE_HEADER} between 1 and ? then {_DUE_HEADER}
-  else m.created end else {_SINCE} end"""
-_CRASHES = f"m.recovered % {ALONE} + case when m.token is not null and m.leased_until <= ? then 1 else 0 end"
-_STATUS = f"""
-select c.id, c.queue, c.grp, c.seen, count(m.id), count(case when m.id is not null and {_READY} then 1 end),
-  min(case when {_IS_OUTBOX} then {_OUTBOX_SINCE} when {_READY} then {_SINCE} end),
-  count(case when not {_UNCLAIMED} then 1 end), max({_CRASHES})
+_WAS_TAKEN = (
+    f"m.attempts > 0 or instr(m.headers, '{header_column.LAST_ERROR_MARKER.decode()}') > 0 or "
+    "instr(c.queue, '.to-') > 0"
+)
+_DUE_HEADER_POSITION = f"""instr(m.headers, '"{DUE}"')"""
+# The time in that header: the 14 characters behind its name and the JSON punctuation.
+_DUE_FROM_HEADER = (
+    f"case when {_DUE_HEADER_POSITION} > 0 then substr(m.headers, {_DUE_HEADER_POSITION} + {len(DUE) + 4}, "
+    f"14) * {SECOND} end"
+)
+_OUTBOX_SINCE = f"""case when {_WAS_TAKEN} then case when {_DUE_FROM_HEADER} between 1 and ? then {_DUE_FROM_HEADER}
+  else m.created end else {_WAITING_SINCE} end"""
+# An expired lease counts as one more crash.
+_CRASH_COUNT = f"m.recovered % {ALONE} + case when m.token is not null and m.leased_until <= ? then 1 else 0 end"
+_SELECT_STATUS = f"""
+select c.id, c.queue, c.grp, c.seen, count(m.id), count(case when m.id is not null and {_IS_READY} then 1 end),
+  min(case when {_IS_OUTBOX} then {_OUTBOX_SINCE} when {_IS_READY} then {_WAITING_SINCE} end),
+  count(case when not {_IS_UNCLAIMED} then 1 end), max({_CRASH_COUNT})
 from streamfw_consumer c left join streamfw_message m on m.consumer = c.id
 group by c.id, c.queue, c.grp, c.seen order by c.queue, c.grp"""
-_CRASHED = f"""
-select {_CRASHES}, m.message_id from streamfw_message m where m.consumer = ? and m.recovered > 0
+_SELECT_MOST_CRASHED = f"""
+select {_CRASH_COUNT}, m.message_id from streamfw_message m where m.consumer = ? and m.recovered > 0
 order by 1 desc, m.id limit 1"""
 
 
 async def read_status(session: Session) -> list[QueueStatus]:
-    """See `Administration.queues`."""
+    """Return the status of each group of each queue. See `Administration.queues`."""
     now = await session.now()
-    found = list[QueueStatus]()
-    rows = await session.rows(_STATUS, [now] * _STATUS.count("?"))
-    for consumer, name, group, seen, count, ready, since, in_work, most_crashes in rows:
-        suspects = await session.rows(_CRASHED, [now, consumer]) if (most_crashes or 0) > 1 else ()
-        crashes, crashed = suspects[0] if suspects else (0, "")
-        found.append(QueueStatus(
-            name=name, group=group, waiting=ready, delayed=count - ready - in_work, in_work=in_work,
-            oldest=0.0 if since is None else max(0.0, float(now - since) / SECOND),
-            unread=None if seen is None else max(0, now - seen) / SECOND, crashes=crashes, crashed=crashed,
+    statuses = list[QueueStatus]()
+    rows = await session.rows(_SELECT_STATUS, [now] * _SELECT_STATUS.count("?"))
+    for consumer, name, group, seen_at, total, ready, oldest_since, in_work, most_crashes in rows:
+        suspects = await session.rows(_SELECT_MOST_CRASHED, [now, consumer]) if (most_crashes or 0) > 1 else ()
+        crashes, crashed_id = suspects[0] if suspects else (0, "")
+        statuses.append(QueueStatus(
+            name=name, group=group, waiting=ready, delayed=total - ready - in_work, in_work=in_work,
+            oldest=0.0 if oldest_since is None else max(0.0, float(now - oldest_since) / SECOND),
+            unread=None if seen_at is None else max(0, now - seen_at) / SECOND, crashes=crashes, crashed=crashed_id,
         ))  # fmt: skip
-    return found
+    return statuses
 
 
 async def read_waiting(session: Session, name: str, group: str, limit: int) -> list[Message]:
-    """See `Administration.peek`. The messages that wait for their time come last."""
-    sql = f"select {_CONTENT} {_OF_QUEUE} and c.grp = ? and {_UNCLAIMED} order by m.due, m.priority, m.id limit ?"
-    return [_message(name, row) for row in await session.rows(sql, [name, group, await session.now(), limit])]
+    """Return the first messages of a group that no worker has. Delayed ones come last."""
+    sql = (
+        f"select {_MESSAGE_COLUMNS} {_FROM_QUEUE} and c.grp = ? and {_IS_UNCLAIMED} order by m.due, "
+        "m.priority, m.id limit ?"
+    )
+    return [_to_message(name, row) for row in await session.rows(sql, [name, group, await session.now(), limit])]
 
 
-def _message(name: str, row: Record) -> Message:
+def _to_message(name: str, row: ResultRow) -> Message:
     message_id, key, attempts, created, headers, body = row
     return Message(
         name=name, body=body, message_id=message_id, key=key, attempt=attempts, timestamp=created / SECOND,
-        raw_headers=header_column.readable(headers),
+        raw_headers=header_column.decode_or_empty(headers),
     )  # fmt: skip
 
 
 class SqlDeadLetters(DeadLetters):
-    """The dead letters in one queue. Each counts once, even if several groups have copies."""
+    """The dead letters in one queue.
 
-    def __init__(self, database: Database, queues: Queues, name: str) -> None:
+    Several groups may have copies of one, so a dead letter is a list of row ids here. It counts once.
+    """
+
+    def __init__(self, database: Database, queues: StandardTable, name: str) -> None:
         self._database = database
         self._queues = queues
         self._name = name
 
-    async def _letters(self, message_ids: Sequence[str] | None) -> Sequence[Sequence[int]]:
-        """Return the ids of the rows of each letter that no subscriber has, the oldest first."""
+    async def _find_row_ids(self, message_ids: Sequence[str] | None) -> Sequence[Sequence[int]]:
+        """Return the ids of the rows of each dead letter that no subscriber has, the oldest first."""
         ids = message_ids or ()
-        if len(ids) > _MOST_IDS or not all(one.isascii() and one.isprintable() for one in ids):
+        if len(ids) > _MAX_IDS_PER_STATEMENT or not all(
+            message_id.isascii() and message_id.isprintable() for message_id in ids
+        ):
             ids = ()  # a statement cannot carry them
 
-        async def work(session: Session) -> Sequence[Record]:
-            among = f"and m.message_id in ({slots(ids)})" if ids else ""
-            sql = f"select m.id, m.copies, m.message_id {_OF_QUEUE} and {_UNCLAIMED} {among} order by m.id"
+        async def work(session: Session) -> Sequence[ResultRow]:
+            id_filter = f"and m.message_id in ({qmarks(ids)})" if ids else ""
+            sql = f"select m.id, m.copies, m.message_id {_FROM_QUEUE} and {_IS_UNCLAIMED} {id_filter} order by m.id"
             return await session.rows(sql, [self._name, await session.now(), *ids])
 
         wanted = None if message_ids is None else set(message_ids)
@@ -101,74 +121,83 @@ class SqlDeadLetters(DeadLetters):
         return [*letters.values()]
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """See `DeadLetters.list`."""
-        return await self._read((await self._letters(None))[:limit])
+        """Return the oldest dead letters that no subscriber has, up to `limit`."""
+        return await self._read_messages((await self._find_row_ids(None))[:limit])
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
-        for letters in chunks(await self._letters(None), LETTERS_PER_PAGE):
-            yield await self._read(letters)
+        for letters in chunks(await self._find_row_ids(None), LETTERS_PER_PAGE):
+            yield await self._read_messages(letters)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
-        return await self._read(await self._letters(message_ids))
+        return await self._read_messages(await self._find_row_ids(message_ids))
 
-    async def _read(self, letters: Sequence[Sequence[int]]) -> Sequence[Message]:
-        rows: list[Record] = []
-        for some in chunks([ids[0] for ids in letters]):
-            sql = f"select {_CONTENT} from streamfw_message m where id in ({slots(some)}) order by id"
-            rows += await self._database.rows(sql, some)
-        return [_message(self._name, row) for row in rows]
+    async def _read_messages(self, letters: Sequence[Sequence[int]]) -> Sequence[Message]:
+        rows: list[ResultRow] = []
+        for chunk in chunks([ids[0] for ids in letters]):
+            sql = f"select {_MESSAGE_COLUMNS} from streamfw_message m where id in ({qmarks(chunk)}) order by id"
+            rows += await self._database.rows(sql, chunk)
+        return [_to_message(self._name, row) for row in rows]
 
-    async def _take(self, session: Session, letters: Sequence[Sequence[int]]) -> Sequence[tuple[Sequence[int], bytes]]:
-        """Lock letters. Return the rows that are still there of each one, and its headers."""
+    async def _lock_letters(
+        self, session: Session, letters: Sequence[Sequence[int]]
+    ) -> Sequence[tuple[Sequence[int], bytes]]:
+        """Lock dead letters. Return for each one the ids of its rows that are still there, and its headers."""
         ids = [row_id for letter in letters for row_id in letter]
-        found = dict[int, bytes]()
-        for some in chunks(ids):
-            sql = f"select id, headers from streamfw_message m where id in ({slots(some)}) and {_UNCLAIMED} "
-            rows = await session.rows(sql + self._database.dialect.skip_locked, [*some, await session.now()])
-            found |= {row[0]: row[1] for row in rows}
-        left = ([row_id for row_id in letter if row_id in found] for letter in letters)
-        return [(letter, found[letter[0]]) for letter in left if letter]
+        headers_by_id = dict[int, bytes]()
+        for chunk in chunks(ids):
+            sql = f"select id, headers from streamfw_message m where id in ({qmarks(chunk)}) and {_IS_UNCLAIMED} "
+            rows = await session.rows(sql + self._database.dialect.skip_locked, [*chunk, await session.now()])
+            headers_by_id |= {row[0]: row[1] for row in rows}
+        remaining = ([row_id for row_id in letter if row_id in headers_by_id] for letter in letters)
+        return [(letter, headers_by_id[letter[0]]) for letter in remaining if letter]
 
-    async def _put_back(self, session: Session, row_id: int, headers: Headers, queue: str) -> str | None:
-        """Return why a letter stays, or None."""
+    async def _restore_letter(self, session: Session, row_id: int, headers: Headers, queue: str) -> str | None:
+        """Copy a dead letter back to its original queue or table. Return why that is impossible, or None."""
         if (row := copied_row(headers)) is not None:
-            return await restore(session, self._queues.inserts, queue, row)
+            return await restore_own_row(session, self._queues.inserts, queue, row)
         group = (headers.raw(ORIGIN_GROUP) or b"").decode(errors="replace")
         if not group or (consumer := (await self._queues.groups(session, queue, create=False)).get(group)) is None:
             return f"group {group!r} of {queue!r} does not exist: start a subscriber of it, or discard them"
         await self._queues.copy(session, {group: consumer}, [(row_id, header_column.encode(original_headers(headers)))])
         return None
 
-    async def _requeue(self, session: Session, letters: Sequence[Sequence[int]]) -> Counter[tuple[str, str | None]]:
-        """Return the number of letters by their queue, and by the reason why they stay."""
-        await self._database.dialect.take_turn(session, self._name)
+    async def _requeue_chunk(
+        self, session: Session, letters: Sequence[Sequence[int]]
+    ) -> Counter[tuple[str, str | None]]:
+        """Requeue dead letters.
+
+        Count them by their queue and by the reason why they stay, which is None if they do not.
+        """
+        await self._database.dialect.lock_name(session, self._name)
         counts = Counter[tuple[str, str | None]]()
-        for ids, raw in await self._take(session, letters):
-            headers = header_column.readable(raw)
+        for ids, raw in await self._lock_letters(session, letters):
+            headers = header_column.decode_or_empty(raw)
             if queue := (headers.raw(ORIGIN) or b"").decode(errors="replace"):
-                if (why := await self._put_back(session, ids[0], headers, queue)) is None:
+                if (reason := await self._restore_letter(session, ids[0], headers, queue)) is None:
                     await delete_messages(session, self._database.dialect, ids)
-                counts[queue, why] += 1
+                counts[queue, reason] += 1
         return counts
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.requeue`. Letters that were published here directly have no origin, and stay."""
+        """Requeue these dead letters, or all. Those that were published here directly have no origin, and stay."""
         counts = Counter[tuple[str, str | None]]()
-        for some in chunks(await self._letters(message_ids), 500):
-            counts += await self._database.write(partial(self._requeue, letters=some))
+        for chunk in chunks(await self._find_row_ids(message_ids), 500):
+            counts += await self._database.write(partial(self._requeue_chunk, letters=chunk))
             self._queues.on_stored({queue for queue, _ in counts})
-        done = sum(count for (_, why), count in counts.items() if why is None)
-        if stay := [f"{count} stay, because {why}" for (_, why), count in counts.items() if why is not None]:
-            told = f"{done} of {counts.total()} letters of {self._name!r} were put back"
-            raise NotPutBack(". ".join([told, *stay[:10]]), done)
-        return done
+        requeued = sum(count for (_, reason), count in counts.items() if reason is None)
+        if problems := [
+            f"{count} stay, because {reason}" for (_, reason), count in counts.items() if reason is not None
+        ]:
+            summary = f"{requeued} of {counts.total()} letters of {self._name!r} were put back"
+            raise NotPutBack(". ".join([summary, *problems[:10]]), requeued)
+        return requeued
 
-    async def _purge(self, session: Session, letters: Sequence[Sequence[int]]) -> int:
-        taken = await self._take(session, letters)
+    async def _purge_chunk(self, session: Session, letters: Sequence[Sequence[int]]) -> int:
+        taken = await self._lock_letters(session, letters)
         await delete_messages(session, self._database.dialect, [row_id for ids, _ in taken for row_id in ids])
         return len(taken)
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.purge`."""
-        parts = chunks(await self._letters(message_ids))
-        return sum([await self._database.write(partial(self._purge, letters=some)) for some in parts])
+        """Delete these dead letters, or all, and return their number."""
+        letter_chunks = chunks(await self._find_row_ids(message_ids))
+        return sum([await self._database.write(partial(self._purge_chunk, letters=chunk)) for chunk in letter_chunks])

@@ -12,8 +12,9 @@ from streamfw.errors import BrokerUnavailable
 from .connection import SqlConnection
 from .database import SECOND, Session
 
-_GONE: Final = "select id from streamfw_consumer where substr(queue, 1, ?) = ? and (grp = ? or seen < ?)"
-_ORPHANED: Final = """
+_SELECT_STALE_GROUPS: Final = "select id from streamfw_consumer where substr(queue, 1, ?) = ? and (grp = ? or seen < ?)"
+# The ids of removed groups that still have messages.
+_SELECT_ORPHANED: Final = """
 select consumer from (select distinct consumer from streamfw_message) used
 where not exists (select 1 from streamfw_consumer c where c.id = used.consumer)"""
 
@@ -22,31 +23,34 @@ class SqlBroadcasts(ListenerGroups, SqlConnection):
     """A `SqlConnection` with broadcasts."""
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
-        """See `Broadcasts.open_broadcast`."""
+        """Open a listener's source, which is an ordinary subscription here."""
         return await self.open(subscription)
 
-    def reconnected(self, is_another: bool) -> None:
-        """See `SqlConnection.reconnected`. Another server may lack the last messages."""
-        super().reconnected(is_another)
+    def reconnected(self, is_another_server: bool) -> None:
+        """Record a replaced connection, and tell the listeners, because another server may lack the last messages."""
+        super().reconnected(is_another_server)
         for source in self.sources:
             if source.forgot is not None and is_broadcast(source.name):
                 source.forgot(BrokerUnavailable("the connection to the database was replaced"))
 
     async def remove_listeners(self, group: str, unread: float) -> None:
-        """See `ListenerGroups.remove_listeners`. It reads first, because there is seldom anything to write."""
+        """Remove the listeners with this group, and those that were not seen for `unread` seconds, with their messages.
 
-        async def find(session: Session) -> list[int]:
+        It reads first, because there is seldom anything to write.
+        """
+
+        async def find_stale_groups(session: Session) -> list[int]:
             before = await session.now() - int(unread * SECOND)
-            rows = await session.rows(_GONE, [len(BROADCAST_PREFIX), BROADCAST_PREFIX, group, before])
-            if rows and self.database.dialect.lock:  # with several writers, a publish can commit after a removal
-                rows = [*rows, *await session.rows(_ORPHANED, [])]
+            rows = await session.rows(_SELECT_STALE_GROUPS, [len(BROADCAST_PREFIX), BROADCAST_PREFIX, group, before])
+            if rows and self.database.dialect.for_update:  # with several writers, a publish can commit after a removal
+                rows = [*rows, *await session.rows(_SELECT_ORPHANED, [])]
             return [row[0] for row in rows]
 
         self.check_open()
-        for consumer in await self.database.read(find):
-            await self.database.write(partial(_remove, consumer=consumer))
+        for consumer in await self.database.read(find_stale_groups):
+            await self.database.write(partial(_remove_group, consumer=consumer))
 
 
-async def _remove(session: Session, consumer: int) -> None:
+async def _remove_group(session: Session, consumer: int) -> None:
     await session.run("delete from streamfw_consumer where id = ?", [consumer])
     await session.run("delete from streamfw_message where consumer = ?", [consumer])

@@ -1,4 +1,4 @@
-"""What SQLite and MySQL share for ``publish(.., using=connection)``."""
+"""Publishing in a caller's own transaction, ``publish(.., using=connection)``: the part that SQLite and MySQL share."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Any, Final, TypeVar
 
-from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
-from streamfw.brokerkit.store.callers import Drivers, callers_of, wrong_database
+from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
+from streamfw.brokerkit.store.callers import Drivers, caller_connections, wrong_database_error
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.message import Outgoing
 
@@ -17,40 +17,40 @@ from .connection import SqlConnection
 T = TypeVar("T")
 
 
-class Elsewhere(Enum):
-    """The answer of a back end for a connection that leads to another database than the broker's."""
+class OtherDatabase(Enum):
+    """The result of a back end for a connection that leads to another database than the broker's."""
 
     ELSEWHERE = "elsewhere"
 
 
-ELSEWHERE: Final = Elsewhere.ELSEWHERE
+ELSEWHERE: Final = OtherDatabase.ELSEWHERE
 
 
 class SqlCallerUnit(CallerUnit):
-    """A caller's transaction in the database of a `SqlConnection`. Raises like `callers_of`."""
+    """A caller's transaction in the database of a `SqlConnection`. Raises like `caller_connections`."""
 
     def __init__(self, using: object, drivers: Drivers) -> None:
         self.connection = using
-        self._callers = callers_of(using, drivers)
+        self._callers = caller_connections(using, drivers)
 
     @abstractmethod
     def _address(self) -> str:
         """Return the name of the broker's database for errors, without credentials."""
 
-    async def _in_our_database(self, attempt: Callable[[Any], Awaitable[T | Elsewhere]]) -> T:
-        """Call `attempt` with each driver's connection of the caller in turn, and return the first result that is not
+    async def _in_our_database(self, operation: Callable[[Any], Awaitable[T | OtherDatabase]]) -> T:
+        """Call `operation` with each driver's connection of the caller in turn, and return the first result that is not
         `ELSEWHERE`. Errors of the driver are raised unchanged, like those of the caller's own statements."""
         for caller in self._callers:
-            result = await caller.run_on_driver(attempt)
+            result = await caller.run_on_driver(operation)
             if result is not ELSEWHERE:
                 return result
-        raise wrong_database(self._address())
+        raise wrong_database_error(self._address())
 
-    async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
-        """See `CallerUnit.witness`."""
+    async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> CommitProbe:
+        """Return a function with which `TestApp` can later find out which of `messages` were committed."""
 
-        async def committed(connection: Transactions) -> set[str]:
+        async def committed_ids(connection: Transactions) -> set[str]:
             assert isinstance(connection, SqlConnection)
-            return await connection.stored_ids(messages[0].name) & {one.message_id for one in messages}
+            return await connection.stored_ids(messages[0].name) & {message.message_id for message in messages}
 
-        return committed
+        return committed_ids

@@ -11,34 +11,39 @@ from .queues import text_mistake
 from .unique import UniqueKeys
 
 
-class Changes(UniqueMessages):
-    """Runs its statements with `write`, and passes the names of changed messages to `changed`."""
+class MessageChanges(UniqueMessages):
+    """Cancels and reschedules messages.
+
+    `write` runs the statements, and `on_changed` gets the names of their queues.
+    """
 
     def __init__(
         self,
         dialect: Dialect,
         write: Callable[[Work[bool]], Awaitable[bool]],
-        changed: Callable[[list[str]], None] = lambda names: None,
+        on_changed: Callable[[list[str]], None] = lambda names: None,
     ) -> None:
         self._dialect = dialect
         self._write = write
-        self._changed = changed
+        self._on_changed = on_changed
 
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
-        """See `UniqueMessages.cancel`."""
-        return await self._change(name, message_id, lambda keys: keys.cancel(message_id, unique_key))
+        """Remove a waiting message, by its id or its unique key. Return whether there was one."""
+        return await self._apply(name, message_id, lambda keys: keys.cancel(message_id, unique_key))
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
-        """See `UniqueMessages.reschedule`."""
-        return await self._change(name, message_id, lambda keys: keys.reschedule(message_id, unique_key, delay))
+        """Give a waiting message a new delay, by its id or its unique key. Return whether there was one."""
+        return await self._apply(name, message_id, lambda keys: keys.reschedule(message_id, unique_key, delay))
 
-    async def _change(self, name: str, message_id: str | None, change: Callable[[UniqueKeys], Awaitable[bool]]) -> bool:
+    async def _apply(self, name: str, message_id: str | None, change: Callable[[UniqueKeys], Awaitable[bool]]) -> bool:
+        """Run `change`, and return whether it has found a message. No message has a name that cannot be stored."""
+
         async def work(session: Session) -> bool:
             return await change(UniqueKeys(session, self._dialect, name))
 
         if text_mistake(name + (message_id or "")) or not await self._write(work):
             return False
-        self._changed([name])
+        self._on_changed([name])
         return True

@@ -1,4 +1,7 @@
-"""The statements that `DatabaseAdministration` needs, for a broker on plain SQL."""
+"""Implements the two interfaces of `DatabaseAdministration` for a broker on plain SQL.
+
+Each method passes its work to the module with the statements. `StandardQueues` and `TableQueues` describe the methods.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,13 @@ from streamfw.message import Message
 from .administration import SqlDeadLetters, read_status, read_waiting
 from .database import Database, Session
 from .discarding import StandardRemoval
-from .inserts import Inserts
+from .inserts import OwnInserts
 from .layout import Layout, standard_layout
-from .own_administration import DeadRows, read_rows, read_tables
+from .own_administration import DeadRows, read_table_statuses, read_waiting_rows
 from .own_discarding import remove_rows
 from .own_layout import OwnLayout
-from .queues import Queues, text_mistake
-from .retries import end_pauses, read_retries
+from .queues import StandardTable, text_mistake
+from .retries import make_retries_due, read_retries
 
 
 def _is_storable(subscription: Subscription, removal: Removal) -> bool:
@@ -29,9 +32,9 @@ def _is_storable(subscription: Subscription, removal: Removal) -> bool:
 
 
 class SqlStandardQueues(StandardQueues):
-    """See `StandardQueues`."""
+    """The administration's statements for streamfw's standard table."""
 
-    def __init__(self, database: Database, queues: Queues) -> None:
+    def __init__(self, database: Database, queues: StandardTable) -> None:
         self._database = database
         self._queues = queues
 
@@ -65,11 +68,11 @@ class SqlStandardQueues(StandardQueues):
     async def retry_now(self, name: str, group: str, message_ids: Sequence[str]) -> int:
         """See `StandardQueues.retry_now`."""
         layout = await self._database.read(partial(self._layout, name=name, group=group))
-        work = partial(end_pauses, layout=layout, standard=True, message_ids=set(message_ids))
+        work = partial(make_retries_due, layout=layout, standard=True, message_ids=set(message_ids))
         return await self._database.write(work)
 
     async def remove(self, subscription: Subscription, group: str, removal: Removal) -> AsyncIterator[Portion]:
-        """See `StandardQueues.remove`. The pause of a retry is stored in its row, so deleting the row frees its key."""
+        """Remove messages in portions. The delay of a retry is stored in its row, so deleting the row frees its key."""
         if not _is_storable(subscription, removal):
             return
         layout = await self._database.read(partial(self._layout, name=subscription.name, group=group))
@@ -86,13 +89,13 @@ class SqlStandardQueues(StandardQueues):
 
 
 class SqlTableQueues(TableQueues):
-    """See `TableQueues`. `layout_of` reads and checks the table of a subscription."""
+    """The administration's statements for the service's own tables. `layout_of` reads and checks such a table."""
 
     def __init__(
         self,
         database: Database,
-        queues: Queues,
-        inserts: Inserts,
+        queues: StandardTable,
+        inserts: OwnInserts,
         layout_of: Callable[[Subscription], Awaitable[OwnLayout]],
     ) -> None:
         self._database = database
@@ -102,12 +105,12 @@ class SqlTableQueues(TableQueues):
 
     async def statuses(self, readers: Sequence[Reader]) -> Sequence[QueueStatus]:
         """See `TableQueues.statuses`."""
-        work = partial(read_tables, inserts=self._inserts, readers=readers, log=self._database.log)
+        work = partial(read_table_statuses, inserts=self._inserts, readers=readers, log=self._database.log)
         return await self._database.read(work)
 
     async def peek(self, reader: Reader, limit: int) -> Sequence[Message]:
         """See `TableQueues.peek`."""
-        return await self._database.read(partial(read_rows, inserts=self._inserts, reader=reader, limit=limit))
+        return await self._database.read(partial(read_waiting_rows, inserts=self._inserts, reader=reader, limit=limit))
 
     async def retries(self, reader: Reader, limit: int, hold_keys: bool) -> Sequence[RetryingMessage]:
         """See `TableQueues.retries`."""
@@ -127,7 +130,7 @@ class SqlTableQueues(TableQueues):
             return await self._inserts.read_layout(session, reader.table)
 
         layout = await self._database.read(read_layout)
-        work = partial(end_pauses, layout=layout, standard=False, message_ids=set(message_ids))
+        work = partial(make_retries_due, layout=layout, standard=False, message_ids=set(message_ids))
         return await self._database.write(work)
 
     async def remove(self, subscription: Subscription, reader: Reader, removal: Removal) -> AsyncIterator[Portion]:

@@ -1,12 +1,11 @@
-"""What a back end supplies: a way to run statements, and the places where its SQL differs.
+"""The interface that a back end supplies: a way to run statements (`Database`), and how its SQL differs (`Dialect`).
 
-Theory of operation
-    All access is *work*: an async function of a `Session`, which awaits nothing but that session. So a blocking driver
-    runs a whole transaction with one hop to its thread, and a server may repeat work after a deadlock. Work changes
-    nothing in the process that a repetition would not overwrite.
+All access is *work*: an async function of a `Session`, which awaits nothing but that session. So a blocking driver runs
+a whole transaction with one hop to its thread, and a server may repeat work after a deadlock. Work changes nothing in
+the process that a repetition would not overwrite.
 
-    Statements have ``?`` for values. Work that writes sees what is committed at each statement, and locks the rows that
-    it decides on. With one writer at a time, those locks are empty text.
+Statements have ``?`` for values. Work that writes sees what is committed at each statement, and locks the rows that it
+decides on. With one writer at a time, the clauses for those locks are empty strings.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from logging import Logger
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.leases.table import FailureType
 from streamfw.contracts.store.sql import Loan
 from streamfw.contracts.store.transactions import Terms
 from streamfw.contracts.store.watch import StatementWatch
@@ -26,7 +25,7 @@ from streamfw.errors import BrokerError
 from streamfw.message import Outgoing
 
 T = TypeVar("T")
-Record: TypeAlias = Sequence[Any]
+ResultRow: TypeAlias = Sequence[Any]
 Work: TypeAlias = Callable[["Session"], Coroutine[object, None, T]]
 SECOND = 1_000_000  # times are microseconds since 1970
 
@@ -34,16 +33,16 @@ SECOND = 1_000_000  # times are microseconds since 1970
 class Session(Protocol):
     """One connection. Errors of its driver pass through work, and `Database` translates them."""
 
-    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
+    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[ResultRow]:
         """Return the rows of a query."""
 
-    async def named(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
+    async def named_rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
         """Return the rows of a query by the names of their columns."""
 
     async def run(self, sql: str, values: Sequence[object] = ()) -> int:
         """Execute a statement. Return how many rows it has matched, changed or not."""
 
-    async def many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
+    async def run_many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
         """Execute a statement for each of these rows, which may be none."""
 
     async def now(self) -> int:
@@ -61,39 +60,39 @@ class OpenTransaction(Protocol):
         """Begin, and run `first`."""
 
     async def run(self, work: Work[T]) -> T:
-        """Run work, in turn with the handler's other calls."""
+        """Run work in the transaction, after the handler's other calls that are under way."""
 
     async def commit(self, last: Work[None] | None) -> None:
         """Run `last`, and commit."""
 
     async def close(self) -> None:
-        """Roll back unless it is committed, and give the connection back. Also called after a failed `begin`."""
+        """Roll back unless it is committed, and return the connection. Also called after a failed `begin`."""
 
-    def explained(self, error: Exception) -> BrokerError | None:
-        """Return what is behind an error of the handler, if that is the state of the transaction."""
+    def cause_of(self, error: Exception) -> BrokerError | None:
+        """Return the error behind an exception of the handler, if the state of the transaction has caused it."""
 
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
 
-    def locks(self, file: str) -> bool:
+    def holds_write_lock(self, file: str) -> bool:
         """Return whether it holds the only write lock of the database in this file."""
 
 
 class Dialect(ABC):
     """The differences in SQL. The defaults suit a database with one writer.
 
-    - `lock`, `skip_locked`, `latest`: endings of a query that locks its rows, passes over locked ones, or reads what is
-      committed even in a transaction with an older snapshot.
-    - `longest_name`: bytes of the name of a queue, group or schedule.
+    - `for_update`, `skip_locked`, `read_latest`: the clauses at the end of a query that locks its rows, skips locked
+      ones, or reads what is committed even in a transaction with an older snapshot.
+    - `max_name_bytes`: bytes of the name of a queue, group or schedule.
     - `unpadding`: assignments of a claim that remove the padding of `stored_headers`, each with a comma after it.
     """
 
     partial_indexes = True
-    lock = ""
+    for_update = ""
     skip_locked = ""
-    latest = ""
+    read_latest = ""
     unpadding = ""
-    longest_name: int | None = None
+    max_name_bytes: int | None = None
 
     @abstractmethod
     def quoted(self, name: str) -> str:
@@ -103,36 +102,41 @@ class Dialect(ABC):
         """Return a table for a statement that has to use an index, where a scan would lock or wait for other rows."""
         return table
 
-    def by_ranges(self, column: str) -> str:
-        """Return an ending of a condition by ids that keeps it from scanning its index. `column` is not in that."""
+    def force_id_ranges(self, column: str) -> str:
+        """Return an addition to a condition on ids, so that the server looks up each id instead of scanning the index.
+
+        `column` is any column that is not in that index.
+        """
         return ""
 
-    def null_range(self, column: str) -> str:
+    def is_null_range(self, column: str) -> str:
         """Return the condition that a time is null, for a query that reads an index in the order of that column."""
         return f"{column} is null"
 
-    def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
+    def not_in(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
         """Return the condition that a column has none of these values, however many they are, and its values."""
-        return f"{column} not in ({slots(values)})", list(values)
+        return f"{column} not in ({qmarks(values)})", list(values)
 
-    def delete(self, table: str, index: str | None = "primary") -> str:
+    def delete_from(self, table: str, index: str | None = "primary") -> str:
         """Return the beginning of a deletion; see `indexed`."""
         return f"delete from {table}"
 
-    async def blob_starts(
+    async def read_blob_prefixes(
         self, session: Session, table: str, column: str, ids: Sequence[bytes], size: int
-    ) -> Sequence[Record]:
+    ) -> Sequence[ResultRow]:
         """Return the id and the first `size` bytes of a column, for the rows with these ids in which it is not null."""
-        sql = f"select id, substr({column}, 1, {size}) from {self.indexed(table)} where id in ({slots(ids)})"
+        sql = f"select id, substr({column}, 1, {size}) from {self.indexed(table)} where id in ({qmarks(ids)})"
         return [row for row in await session.rows(sql, ids) if row[1] is not None]
 
-    def verbatim(self, sql: str) -> str:
+    def escape_qmarks(self, sql: str) -> str:
         """Return SQL of the service so that no ``?`` in it is taken for a value."""
         return sql
 
     @abstractmethod
     def on_conflict(self, key: Sequence[str], replaced: Sequence[str] = ()) -> str:
-        """Return the ending of an insert that locks a row with the same key instead, and sets its `replaced`."""
+        """Return the clause by which an insert locks an existing row with the same `key`, and sets its `replaced`
+        columns.
+        """
 
     def stored_headers(self, message: Outgoing) -> bytes | None:
         """Return the headers of a new row of the standard table."""
@@ -142,18 +146,19 @@ class Dialect(ABC):
         """Return the reason if no statement can write a row whose values have so many bytes."""
         return None
 
-    def refusal(self, error: Exception) -> str | None:
+    def row_refusal(self, error: Exception) -> str | None:
         """Return the reason if an error of a session means that a table refuses a row. The transaction goes on."""
         return None
 
-    def lacks_name(self, error: Exception) -> bool:
+    def is_missing_name(self, error: Exception) -> bool:
         """Return whether an error of a session is about a missing column or index. The transaction goes on."""
         return False
 
-    async def take_turn(self, session: Session, name: str) -> None:
-        """Wait for the other transactions that have called this with `name`. Only for short ones."""
-        if self.lock:
+    async def lock_name(self, session: Session, name: str) -> None:
+        """Lock `name` until the transaction ends, like an advisory lock. Only for short transactions."""
+        if self.for_update:
             sql = f"insert into streamfw_turn (id) values (?) {self.on_conflict(['id'])}"
+            # Names share 4,096 rows, so the table stays small.
             await session.run(sql, [zlib.crc32(name.encode("utf-8", "replace")) % 4096])
 
 
@@ -175,19 +180,22 @@ class Database(ABC):
         """Like `write`, but soon fail as ``locked`` if another session has one of its rows."""
         return await self.write(work)
 
-    def serve(self, term: float) -> None:  # noqa: B027 - only a server can be silent
-        """Note that `renew` or `reserve` extends leases that last `term` seconds; see `Pace`."""
+    def add_lease_term(self, term: float) -> None:  # noqa: B027 - only a server can be silent
+        """Record that `renew` or `reserve` extends leases that last `term` seconds; see `RenewalTimeouts`."""
 
     async def reserve(self, work: Work[T]) -> T:
         """Like `write`, for work that also extends leases."""
         return await self.write(work)
 
-    async def renew(self, work: Work[T], meanwhile: Work[T]) -> T:
-        """Run work that extends leases, without waiting for handlers. A database that a handler of this process has
-        locked as a whole answers with the reading `meanwhile`, and runs `work` before it gives up the lock."""
+    async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
+        """Run work that extends leases, without waiting for handlers.
+
+        If a handler of this process has locked the whole database, return the result of `read_instead`, which only
+        reads. Then `work` runs before that lock is given up.
+        """
         return await self.write(work)
 
-    async def join(self, work: Work[T]) -> T:
+    async def write_or_join(self, work: Work[T]) -> T:
         """Like `write`, but in the transaction of the calling handler if it would have to wait for that."""
         return await self.write(work)
 
@@ -196,20 +204,20 @@ class Database(ABC):
         """Return a transaction for a handler, without I/O."""
 
     @abstractmethod
-    def failure(self, error: BrokerError) -> Failure | None:
+    def classify_error(self, error: BrokerError) -> FailureType | None:
         """Classify an error of these methods."""
 
     @abstractmethod
     async def close(self) -> None:
         """Close all connections, within a few seconds. Never raises."""
 
-    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
+    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[ResultRow]:
         """Return the rows of one query."""
         return await self.read(lambda session: session.rows(sql, values))
 
 
-def slots(values: Sized) -> str:
-    """Return a ``?`` for each value."""
+def qmarks(values: Sized) -> str:
+    """Return a ``?`` for each value, separated by commas."""
     return ("?," * len(values))[:-1]
 
 

@@ -9,9 +9,9 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit import header_column
 from streamfw.contracts.administration import PORTION, Portion, Removal
 
-from .database import Database, Record, Session, slots
+from .database import Database, ResultRow, Session, qmarks
 from .layout import Layout, delete_messages
-from .queues import Queues
+from .queues import StandardTable
 from .unique_windows import UniqueWindows
 
 
@@ -19,22 +19,22 @@ class StandardRemoval:
     """One removal from the standard table. The search for rows only reads, so that other writers need not wait."""
 
     def __init__(
-        self, database: Database, queues: Queues, subscription: Subscription, removal: Removal, layout: Layout
+        self, database: Database, queues: StandardTable, subscription: Subscription, removal: Removal, layout: Layout
     ) -> None:
         self._database = database
         self._queues = queues
         self._layout = layout
         self._subscription = subscription
         self._removal = removal
-        self._windows = UniqueWindows(database.dialect, subscription.name)
+        self._unique_windows = UniqueWindows(database.dialect, subscription.name)
 
     async def portions(self) -> AsyncIterator[Portion]:
         """Remove the messages, the newest first. Yield each portion after its transaction is committed."""
         layout = self._layout
         removal = self._removal
         sql = f"select min(id), max(id) from {layout.by_order} where consumer = ?"
-        ((first, last),) = await self._database.rows(sql, layout.values)
-        await self._windows.read(self._database)
+        ((first_id, last_id),) = await self._database.rows(sql, layout.values)
+        await self._unique_windows.read(self._database)
         where = "substr(message_id, 1, ?) = ?"
         values = [len(removal.prefix), removal.prefix]
         if removal.message_id is not None:
@@ -42,33 +42,34 @@ class StandardRemoval:
             values = [removal.message_id]
         # ``+`` keeps SQLite at the primary key. With the group's index, it would sort all rows for each portion.
         sql = f"select id from {layout.by_id} where id between ? and ? and +consumer = ? and {where} order by id desc"
-        while last is not None:
-            found = await self._database.rows(f"{sql} limit ?", [first, last, *layout.values, *values, PORTION])
-            if found:
-                yield await self._database.write(partial(self._remove, ids=[row[0] for row in found]))
-            last = found[-1][0] - 1 if len(found) == PORTION else None
+        while last_id is not None:
+            rows = await self._database.rows(f"{sql} limit ?", [first_id, last_id, *layout.values, *values, PORTION])
+            if rows:
+                yield await self._database.write(partial(self._remove_portion, ids=[row[0] for row in rows]))
+            last_id = rows[-1][0] - 1 if len(rows) == PORTION else None
 
-    async def _remove(self, session: Session, ids: Sequence[int]) -> Portion:
+    async def _remove_portion(self, session: Session, ids: Sequence[int]) -> Portion:
+        """Delete those of these rows that the removal takes, and count those that stay because they are claimed."""
         dialect = self._database.dialect
         removal = self._removal
-        among, values = self._layout.among(ids)
+        condition, values = self._layout.with_ids(ids)
         headers = "null" if removal.letter is None else "headers"
-        sql = f"select id, message_id, attempts, {headers} from {self._layout.by_id} where {among}"
+        sql = f"select id, message_id, attempts, {headers} from {self._layout.by_id} where {condition}"
         if not removal.claimed:
             sql += f" and (token is null or leased_until <= {await session.now():d})"
         rows = [row for row in await session.rows(f"{sql} {dialect.skip_locked}", values) if removal.takes(row[1])]
         if removal.letter is not None:
-            await self._bury(session, rows)
+            await self._copy_to_dead_letters(session, rows)
         await delete_messages(session, dialect, [row[0] for row in rows])
         message_ids = [row[1] for row in rows]
-        await self._windows.end(session, message_ids)
-        left = await session.rows(f"select message_id from {self._layout.by_id} where id in ({slots(ids)})", ids)
-        return Portion(message_ids, claimed=sum(removal.takes(row[0]) for row in left))
+        await self._unique_windows.end_windows(session, message_ids)
+        remaining = await session.rows(f"select message_id from {self._layout.by_id} where id in ({qmarks(ids)})", ids)
+        return Portion(message_ids, claimed=sum(removal.takes(row[0]) for row in remaining))
 
-    async def _bury(self, session: Session, rows: Sequence[Record]) -> None:
+    async def _copy_to_dead_letters(self, session: Session, rows: Sequence[ResultRow]) -> None:
         letters = []
         for row_id, _, attempts, raw in rows:
-            original = header_column.readable(raw)
+            original = header_column.decode_or_empty(raw)
             error = header_column.last_error(raw)
             headers = self._removal.letter_headers(self._subscription, original, attempts, error)
             letters.append((row_id, header_column.encode(headers)))

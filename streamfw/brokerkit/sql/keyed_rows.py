@@ -1,4 +1,7 @@
-"""Limits by key: claims leave out the keys of which another process has rows, as ordered claims do."""
+"""The claims of a subscription with a limit per key, on the standard table.
+
+They skip the keys of which another process has rows, as ordered claims do. But the rows of a key need not run in order.
+"""
 
 from __future__ import annotations
 
@@ -6,35 +9,43 @@ from collections.abc import Collection, Sequence
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.own_tables.rows import Spared, TableRow
+from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
 
-from .database import Database, Record, Session, chunks
+from .database import Database, ResultRow, Session, chunks
 from .layout import Layout
-from .queues import Queues
+from .queues import StandardTable
 from .standard_rows import StandardRows
 
 
-class KeyedRows(StandardRows):
+class KeyLimitedRows(StandardRows):
     """The rows of a subscription with a limit by key. One process at a time has rows of a key, in any order."""
 
-    def __init__(self, database: Database, queues: Queues, layout: Layout, subscription: Subscription, lease: float):
+    def __init__(
+        self, database: Database, queues: StandardTable, layout: Layout, subscription: Subscription, lease: float
+    ):
         super().__init__(database, queues, layout, subscription, lease)
-        self._ordered = True
+        self._ordered = True  # so that claims skip busy keys
 
-    async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
-        rows = await super()._rows_of(session, records, claim)
+    async def _to_rows(self, session: Session, records: Sequence[ResultRow], claim: Claim) -> list[TableRow]:
+        """Return the claimed rows without a lane, so that the rows of a key may run at the same time."""
+        rows = await super()._to_rows(session, records, claim)
         for row in rows:
             row.lane = None
         return rows
 
-    async def _held_keys(self, session: Session, now: int, spared: Spared, ours: Collection[RowId]) -> list[object]:
-        """The lock of a handler's transaction replaces its lease, and holds the key too."""
-        keys = await super()._held_keys(session, now, spared, ours)
-        if self._dialect.lock and self._subscription.transactional:
+    async def _busy_keys(
+        self, session: Session, now: int, skipped: SkippedRows, own_ids: Collection[RowId]
+    ) -> list[object]:
+        """Return the keys that a claim must skip, also those of rows that another handler's transaction has locked.
+
+        Such a lock replaces the row's lease, so the lease looks expired.
+        """
+        keys = await super()._busy_keys(session, now, skipped, own_ids)
+        if self._dialect.for_update and self._subscription.transactional:
             sql = "select id, message_key from streamfw_message where consumer = ? and leased_until between 0 and ? "
-            lapsed = await session.rows(sql + "and message_key is not null", [self.consumer, now])
-            for some in chunks([row for row in lapsed if row[0] not in ours]):
-                ids = self.layout.among([row[0] for row in some])
-                free = await self._ids(session, [ids], self._dialect.skip_locked)
-                keys += [key for row_id, key in some if row_id not in free]
+            expired = await session.rows(sql + "and message_key is not null", [self.consumer, now])
+            for chunk in chunks([row for row in expired if row[0] not in own_ids]):
+                ids = self.layout.with_ids([row[0] for row in chunk])
+                unlocked_ids = await self._select_ids(session, [ids], self._dialect.skip_locked)
+                keys += [key for row_id, key in chunk if row_id not in unlocked_ids]
         return keys

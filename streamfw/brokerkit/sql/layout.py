@@ -1,4 +1,8 @@
-"""A table with columns by role as its database has it, and the parts of its statements."""
+"""Describes a queue table for SQL statements: its quoted columns by role, and the conditions on its rows.
+
+A *role* is an option of `QueueTable` that names a column, such as ``due``. The standard table is described in the same
+way.
+"""
 
 from __future__ import annotations
 
@@ -7,67 +11,67 @@ from collections.abc import Mapping, Sequence
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.own_tables.options import QueueTable
 
-from .database import Dialect, Session, chunks, slots
+from .database import Dialect, Session, chunks, qmarks
 from .schema import MESSAGES
 
-CONTENT = ("message_id", "message_key", "headers", "body")
+CONTENT_COLUMNS = ("message_id", "message_key", "headers", "body")
 """The columns of the standard table that a publish writes and that each copy of a message keeps. Every statement that
-inserts a message takes them from here. `Queues._store` has their values, in this order."""
+inserts a message takes them from here. `StandardTable._store_standard` has their values, in this order."""
 
 
 class Column:
     """A column, whose times are integers of microseconds. `OwnColumn` has the other types.
 
-    `sql`: its quoted name. `step`: the microseconds that `stored` may round down.
+    `sql`: its quoted name. `precision`: the microseconds that `encode_time` may round down.
     """
 
-    step = 1
+    precision = 1
     nullable = True
 
     def __init__(self, sql: str) -> None:
         self.sql = sql
 
-    def stored(self, time: int) -> object:
+    def encode_time(self, time: int) -> object:
         """Return a time as a value of this column. Rounding must give the same result each time."""
         return time
 
-    def time(self, value: object) -> int | None:
+    def decode_time(self, value: object) -> int | None:
         """Return the time in a value, or None if it has none."""
         return value if isinstance(value, int) else None
 
-    def compared(self, operator: str) -> str:
-        """Return a comparison with a ``?`` that is a `stored` time."""
+    def compare_time(self, operator: str) -> str:
+        """Return a comparison with a ``?`` that takes a value from `encode_time`."""
         return f"{self.sql} {operator} ?"
 
     @property
-    def ordered(self) -> str:
+    def time_order(self) -> str:
         """An expression that sorts by time."""
         return self.sql
 
     @property
-    def sorting(self) -> str:
-        """Like `ordered`, for a claim, which has to use an index."""
+    def claim_order(self) -> str:
+        """Like `time_order`, for a claim, which has to use an index."""
         return self.sql
 
-    def after(self, now: int, pause: float) -> object:
-        """Return the value for a time in so many microseconds, which is not rounded down."""
-        return self.stored(now + int(pause) + self.step)
+    def encode_time_after(self, now: int, delay: float) -> object:
+        """Return the value for the time `delay` microseconds after `now`. It is never rounded down."""
+        return self.encode_time(now + int(delay) + self.precision)
 
-    def token(self, number: int) -> object:
+    def encode_token(self, number: int) -> object:
         """Return the token of a claim as a value of this column."""
         return number
 
-    def of_text(self, key: str) -> object:
+    def encode_key(self, key: str) -> object:
         """Return the key of a message as a value of this column."""
         return key
 
-    def fitted(self, value: object) -> object:
+    def clamp(self, value: object) -> object:
         """Return a count or a text, reduced to what the column can store."""
         return value
 
     @property
-    def counted(self) -> str:
-        """Its value plus one."""
+    def incremented(self) -> str:
+        """An expression for its value plus one."""
         return f"coalesce({self.sql}, 0) + 1"
 
     @property
@@ -76,16 +80,15 @@ class Column:
         return self.sql
 
     @property
-    def unset(self) -> str:
+    def is_unset(self) -> str:
         """The condition that it does not mark its row as done or dead."""
         return f"{self.sql} is null"
 
 
 class Layout:
-    """The rows of one subscription. `sql`: the quoted table. `columns`: all of them. `queue`: the value of that role.
+    """The rows of one subscription, as fragments of SQL.
 
-    `mine` selects the unfinished rows, and `wanted` those of them that may be claimed. Both take `values`.
-    `by_id`, `by_order` and `delete` name the table with the index for such statements; see `use_indexes`.
+    `sql` is the quoted table, and `columns` has all its columns by name. `queue` is the value in the queue column.
     """
 
     def __init__(self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, Column], queue: object):
@@ -95,40 +98,47 @@ class Layout:
         self.columns = columns
         self.roles: Mapping[str, Column] = {role: columns[name] for role, name in table.roles.items()}
         roles = self.roles
-        self.ids = [columns[name].sql for name in table.ids]
+        self.ids = [columns[name].sql for name in table.ids]  # the quoted columns of the id
         self.id_list = ", ".join(self.ids)
-        self.unfinished = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles]) or "1 = 1"
-        self.scope, self.values = (f"{roles['queue'].sql} = ?", [queue]) if "queue" in roles else ("1 = 1", [])
+        self.unfinished = " and ".join([roles[role].is_unset for role in ("done", "dead") if role in roles]) or "1 = 1"
+        # `in_queue` is the condition for the rows of this queue. It, `open_rows` and `claimable` take `values`.
+        self.in_queue, self.values = (f"{roles['queue'].sql} = ?", [queue]) if "queue" in roles else ("1 = 1", [])
         if "queue" in roles and roles["queue"].exact != roles["queue"].sql:  # the first part can use an index
-            self.scope = f"{self.scope} and {roles['queue'].exact} = ?"
+            self.in_queue = f"{self.in_queue} and {roles['queue'].exact} = ?"
             self.values = [queue, queue]
-        self.mine = f"{self.scope} and {self.unfinished}"
-        self.wanted = self.mine
-        self.sequence = [roles["order"].sql, *self.ids] if "order" in roles else self.ids
-        self.order = ", ".join([roles["priority"].sql, *self.sequence] if "priority" in roles else self.sequence)
+        self.open_rows = f"{self.in_queue} and {self.unfinished}"  # the unfinished rows of this queue
+        self.claimable = self.open_rows  # those of them that may be claimed
+        self.order_columns = [roles["order"].sql, *self.ids] if "order" in roles else self.ids  # without the priority
+        # Of claims.
+        self.order = ", ".join(
+            [roles["priority"].sql, *self.order_columns] if "priority" in roles else self.order_columns
+        )
         self.use_indexes(None, None)
 
-    def use_indexes(self, by_id: str | None, by_order: str | None, outside: str | None = None) -> None:
-        """Name the indexes for rows by their id, and for claims. `outside`: see `Dialect.by_ranges`."""
-        self._by_ranges = "" if outside is None else self.dialect.by_ranges(outside)
+    def use_indexes(self, by_id: str | None, by_order: str | None, unindexed_column: str | None = None) -> None:
+        """Set `by_id`, `by_order` and `delete`: the table with the index for ids, for claims, and for deletions.
+
+        `unindexed_column`: see `Dialect.force_id_ranges`.
+        """
+        self._force_id_ranges = "" if unindexed_column is None else self.dialect.force_id_ranges(unindexed_column)
         self.by_id = self.dialect.indexed(self.sql, by_id)
         self.by_order = self.dialect.indexed(self.sql, by_order)
-        self.delete = self.dialect.delete(self.sql, by_id)
+        self.delete = self.dialect.delete_from(self.sql, by_id)
 
     def sql_of(self, role: str, otherwise: str = "null") -> str:
         """Return the column of a role, or `otherwise`."""
         return self.roles[role].sql if role in self.roles else otherwise
 
-    def among(self, ids: Sequence[RowId]) -> tuple[str, list[object]]:
-        """Return the condition for some rows, with its values."""
+    def with_ids(self, ids: Sequence[RowId]) -> tuple[str, list[object]]:
+        """Return the condition that a row has one of these ids, with its values."""
         if len(self.ids) == 1:
-            return f"{self.id_list} in ({slots(ids)}){self._by_ranges}", list(ids)
-        one = " and ".join([f"{column} = ?" for column in self.ids])
-        return f"({' or '.join([one] * len(ids))}){self._by_ranges}", [
-            part for row_id in ids for part in self.parts(row_id)
+            return f"{self.id_list} in ({qmarks(ids)}){self._force_id_ranges}", list(ids)
+        one_id = " and ".join([f"{column} = ?" for column in self.ids])
+        return f"({' or '.join([one_id] * len(ids))}){self._force_id_ranges}", [
+            part for row_id in ids for part in self.id_values(row_id)
         ]
 
-    def parts(self, row_id: RowId) -> Sequence[object]:
+    def id_values(self, row_id: RowId) -> Sequence[object]:
         """Return the values of the id's columns."""
         return row_id if isinstance(row_id, tuple) else (row_id,)
 
@@ -136,25 +146,25 @@ class Layout:
         """Return the id of a record that ends with `id_list`."""
         return record[-1] if len(self.ids) == 1 else tuple(record[-len(self.ids) :])
 
-    def passed(self, role: str, now: int) -> tuple[str, list[object]]:
+    def time_passed(self, role: str, now: int) -> tuple[str, list[object]]:
         """Return the condition that the time of a role is over or missing, with its values."""
         if (column := self.roles.get(role)) is None:
             return "1 = 1", []
-        return f"({column.sql} is null or {column.compared('<=')})", [column.stored(now)]
+        return f"({column.sql} is null or {column.compare_time('<=')})", [column.encode_time(now)]
 
 
 def standard_layout(dialect: Dialect, consumer: int) -> Layout:
     """Return the layout of one group in the standard table."""
     columns = {name: Column(name) for name in (*MESSAGES.ids, *MESSAGES.roles.values())}
     layout = Layout(dialect, MESSAGES, MESSAGES.table, columns, consumer)
-    layout.order = f"due, {layout.order}"  # that of the index; see `Dialect.null_range`
+    layout.order = f"due, {layout.order}"  # that of the index; see `Dialect.is_null_range`
     layout.use_indexes("primary", "streamfw_message_next", "created")
     return layout
 
 
 async def delete_messages(session: Session, dialect: Dialect, ids: Sequence[int]) -> None:
     """Delete rows of the standard table."""
-    sql = dialect.delete("streamfw_message")
-    ending = dialect.by_ranges("created")
-    for some in chunks(ids):
-        await session.run(f"{sql} where id in ({slots(some)}){ending}", some)
+    sql = dialect.delete_from("streamfw_message")
+    force_ranges = dialect.force_id_ranges("created")
+    for chunk in chunks(ids):
+        await session.run(f"{sql} where id in ({qmarks(chunk)}){force_ranges}", chunk)

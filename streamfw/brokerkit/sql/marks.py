@@ -1,4 +1,9 @@
-"""The marks of the inbox, in their table. A row with the empty consumer names the newest owner of a name."""
+"""Stores the marks of the inbox in the table ``streamfw_mark``. `Marks` has the exact contract of each method.
+
+A *mark* says that a consumer has handled a message. Its *tags* distinguish messages with the same id; see `MarkId`. A
+*claim* is a mark of unfinished work, with an owner and an expiry. A row with the empty consumer names the newest owner
+of a name.
+"""
 
 from __future__ import annotations
 
@@ -10,29 +15,31 @@ from streamfw.contracts.store.marks import MarkId, Marks, owner_name
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused
 
-from .database import SECOND, Database, Session, chunks, slots
+from .database import SECOND, Database, Session, chunks, qmarks
 from .schema import as_key
 from .units import SqlUnit
 
-_ONE = "consumer = ? and message_id = ?"
+_BY_KEY = "consumer = ? and message_id = ?"
 
 
-class _Mark(msgspec.Struct):
+class _MarkRow(msgspec.Struct):
     tags: set[str]
     expires: int | None
     owner: str | None
     owned_until: int | None
 
-    def covers(self, one: MarkId) -> bool:
-        return one.is_covered([int(tag) for tag in self.tags])
+    def covers(self, identity: MarkId) -> bool:
+        """Return whether this mark says that the message is handled."""
+        return identity.is_covered([int(tag) for tag in self.tags])
 
 
 def _key(identity: str) -> bytes:
+    """Return the value of the column ``message_id`` for a message."""
     return as_key(MarkId.of(identity).message_id)
 
 
 class SqlMarks(Marks):
-    """See `Marks`."""
+    """`Marks` in plain SQL."""
 
     tagged = True
 
@@ -40,142 +47,158 @@ class SqlMarks(Marks):
         self._database = database
         self._dialect = database.dialect
 
-    async def _read(self, session: Session, consumer: str, ids: Sequence[str], lock: str = "") -> dict[bytes, _Mark]:
-        found: dict[bytes, _Mark] = {}
+    async def _read_marks(
+        self, session: Session, consumer: str, ids: Sequence[str], lock: str = ""
+    ) -> dict[bytes, _MarkRow]:
+        marks: dict[bytes, _MarkRow] = {}
         table = self._dialect.indexed("streamfw_mark")
-        for some in chunks(list(map(_key, ids))):
+        for chunk in chunks(list(map(_key, ids))):
             sql = f"select message_id, tags, expires, owner, owned_until from {table} where consumer = ? "
-            rows = await session.rows(f"{sql}and message_id in ({slots(some)}) {lock}", [as_key(consumer), *some])
-            found |= {key: _Mark(set(tags.split()), *rest) for key, tags, *rest in rows}
-        return found
+            rows = await session.rows(f"{sql}and message_id in ({qmarks(chunk)}) {lock}", [as_key(consumer), *chunk])
+            marks |= {key: _MarkRow(set(tags.split()), *other_columns) for key, tags, *other_columns in rows}
+        return marks
 
-    async def _locked(self, session: Session, consumer: str, ids: Sequence[str], now: int) -> dict[bytes, _Mark]:
-        """Lock and return marks. Missing ones are made, without tags. Sorted, so that two callers cannot deadlock."""
+    async def _lock_marks(self, session: Session, consumer: str, ids: Sequence[str], now: int) -> dict[bytes, _MarkRow]:
+        """Lock and return marks.
+
+        Missing ones are inserted, without tags. Sorted, so that two callers cannot deadlock.
+        """
         sql = "insert into streamfw_mark (consumer, message_id, tags, made) values (?, ?, ?, ?) "
         rows = [(as_key(consumer), key, "", now) for key in sorted(set(map(_key, ids)))]
-        await session.many(sql + self._dialect.on_conflict(["consumer", "message_id"]), rows)
-        return await self._read(session, consumer, ids, self._dialect.lock)
+        await session.run_many(sql + self._dialect.on_conflict(["consumer", "message_id"]), rows)
+        return await self._read_marks(session, consumer, ids, self._dialect.for_update)
 
     async def _add(self, session: Session, consumer: str, ids: Sequence[str]) -> list[str]:
         now = await session.now()
-        marks = await self._locked(session, consumer, ids, now)
-        new = [one for one in dict.fromkeys(ids) if not marks[_key(one)].covers(MarkId.of(one))]
+        marks = await self._lock_marks(session, consumer, ids, now)
+        new_ids = [identity for identity in dict.fromkeys(ids) if not marks[_key(identity)].covers(MarkId.of(identity))]
         rows = []
-        for one in map(MarkId.of, new):
-            mark = marks[_key(one)]
-            mark.tags.update(map(str, one.added_tags()))
-            if one.keep is not None:
-                mark.expires = max(mark.expires or 0, now + int(min(one.keep, 1e11) * SECOND))
-            rows.append((" ".join(mark.tags), now, mark.expires, as_key(consumer), _key(one)))
-        await session.many(f"update streamfw_mark set tags = ?, made = ?, expires = ? where {_ONE}", rows)
-        return new
+        for identity in map(MarkId.of, new_ids):
+            mark = marks[_key(identity)]
+            mark.tags.update(map(str, identity.added_tags()))
+            if identity.keep is not None:
+                # The cap keeps the microseconds within 64 bits.
+                mark.expires = max(mark.expires or 0, now + int(min(identity.keep, 1e11) * SECOND))
+            rows.append((" ".join(mark.tags), now, mark.expires, as_key(consumer), _key(identity)))
+        await session.run_many(f"update streamfw_mark set tags = ?, made = ?, expires = ? where {_BY_KEY}", rows)
+        return new_ids
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
-        """See `Marks.add`."""
-        run = unit.open.run if isinstance(unit, SqlUnit) else self._database.join
+        """Mark these messages as handled, in `unit` if given. Return those that were not marked before."""
+        run = unit.open.run if isinstance(unit, SqlUnit) else self._database.write_or_join
         return await run(lambda session: self._add(session, consumer, ids))
 
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
-        """See `Marks.known`."""
-        marks = await self._database.read(lambda session: self._read(session, consumer, ids))
-        return {one for one in ids if (mark := marks.get(_key(one))) and mark.covers(MarkId.of(one))}
+        """Return those of these messages that are marked as handled."""
+        marks = await self._database.read(lambda session: self._read_marks(session, consumer, ids))
+        return {
+            identity for identity in ids if (mark := marks.get(_key(identity))) and mark.covers(MarkId.of(identity))
+        }
 
     async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
-        async def work(session: Session) -> set[str]:
-            marks = await self._locked(session, consumer, ids, await session.now())
-            rows = [(as_key(consumer), key) for key in marks]
-            await session.many(f"delete from streamfw_mark where {_ONE} and tags = '' and owner is null", rows)
-            return {one for one in ids if marks[_key(one)].covers(MarkId.of(one))}
+        """Like `known`, after waiting for open transactions that have marked these messages.
 
-        run = unit.open.run if isinstance(unit, SqlUnit) else self._database.join
+        Locking a mark does the waiting. The empty marks that this has inserted are deleted again.
+        """
+
+        async def work(session: Session) -> set[str]:
+            marks = await self._lock_marks(session, consumer, ids, await session.now())
+            rows = [(as_key(consumer), key) for key in marks]
+            await session.run_many(f"delete from streamfw_mark where {_BY_KEY} and tags = '' and owner is null", rows)
+            return {identity for identity in ids if marks[_key(identity)].covers(MarkId.of(identity))}
+
+        run = unit.open.run if isinstance(unit, SqlUnit) else self._database.write_or_join
         return await run(work)
 
     async def own(self, owner: str) -> None:
-        """See `Marks.own`."""
+        """Register `owner` as the newest owner of its name, so that an earlier one can claim nothing more."""
         sql = "insert into streamfw_mark (consumer, message_id, tags, made, owner) values (?, ?, '', 0, ?) "
         sql += self._dialect.on_conflict(["consumer", "message_id"], ["owner"])
         await self._database.write(lambda session: session.run(sql, [b"", as_key(owner_name(owner)), owner]))
 
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
-        """See `Marks.claim`."""
+        """Claim these messages for `lease` seconds, and return those that are not available.
+
+        Each maps to 0.0 if it is handled, and otherwise to the seconds until another owner's claim expires.
+        """
         name = owner_name(owner)
-        self._database.serve(lease)
+        self._database.add_lease_term(lease)
 
         async def work(session: Session) -> dict[str, float]:
-            if name and any(mark.owner != owner for mark in (await self._read(session, "", [name])).values()):
+            if name and any(mark.owner != owner for mark in (await self._read_marks(session, "", [name])).values()):
                 raise BrokerRefused(f"a newer process uses the inbox owner {name!r}")
             now = await session.now()
-            taken = {}
-            marks = await self._locked(session, consumer, ids, now)
-            for one in ids:
-                mark = marks[_key(one)]
-                left = (mark.owned_until or 0) - now
-                if mark.covers(MarkId.of(one)):
-                    taken[one] = 0.0
-                elif mark.owner != owner and left > 0 and (not name or owner_name(mark.owner or "") != name):
-                    taken[one] = left / SECOND
+            unavailable = {}
+            marks = await self._lock_marks(session, consumer, ids, now)
+            for identity in ids:
+                mark = marks[_key(identity)]
+                time_left = (mark.owned_until or 0) - now
+                if mark.covers(MarkId.of(identity)):
+                    unavailable[identity] = 0.0
+                elif mark.owner != owner and time_left > 0 and (not name or owner_name(mark.owner or "") != name):
+                    unavailable[identity] = time_left / SECOND
             until = now + int(lease * SECOND)
-            rows = [(owner, until, as_key(consumer), _key(one)) for one in ids if one not in taken]
-            await session.many(f"update streamfw_mark set owner = ?, owned_until = ? where {_ONE}", rows)
-            return taken
+            rows = [(owner, until, as_key(consumer), _key(identity)) for identity in ids if identity not in unavailable]
+            await session.run_many(f"update streamfw_mark set owner = ?, owned_until = ? where {_BY_KEY}", rows)
+            return unavailable
 
-        return await self._database.join(work)
+        return await self._database.write_or_join(work)
 
     async def renew(self, owner: str, lease: float, claims: Collection[tuple[str, str]]) -> None:
-        """See `Marks.renew`."""
-        keys = sorted((as_key(consumer), _key(one), owner) for consumer, one in claims)
+        """Extend an owner's claims, given as pairs of consumer and message id, to `lease` seconds from now."""
+        keys = sorted((as_key(consumer), _key(identity), owner) for consumer, identity in claims)
 
         async def work(session: Session) -> None:
             until = await session.now() + int(lease * SECOND)
-            sql = f"update streamfw_mark set owned_until = ? where {_ONE} and owner = ?"
-            await session.many(sql, [(until, *key) for key in keys])
+            sql = f"update streamfw_mark set owned_until = ? where {_BY_KEY} and owner = ?"
+            await session.run_many(sql, [(until, *key) for key in keys])
 
-        async def nothing(session: Session) -> None: ...
+        async def do_nothing(session: Session) -> None: ...
 
-        await self._database.renew(work, nothing)
+        await self._database.renew(work, do_nothing)
 
     async def _release(self, session: Session, consumer: str, ids: Sequence[str], owner: str) -> None:
-        rows = sorted((as_key(consumer), _key(one), owner) for one in ids)
-        await session.many(f"delete from streamfw_mark where {_ONE} and owner = ? and tags = ''", rows)
-        await session.many(
-            f"update streamfw_mark set owner = null, owned_until = null where {_ONE} and owner = ?", rows
+        rows = sorted((as_key(consumer), _key(identity), owner) for identity in ids)
+        await session.run_many(f"delete from streamfw_mark where {_BY_KEY} and owner = ? and tags = ''", rows)
+        await session.run_many(
+            f"update streamfw_mark set owner = null, owned_until = null where {_BY_KEY} and owner = ?", rows
         )
 
     async def finish(self, consumer: str, ids: Sequence[str], owner: str) -> None:
-        """See `Marks.finish`."""
+        """Turn claims into marks of handled messages."""
 
         async def work(session: Session) -> None:
             await self._add(session, consumer, ids)
             await self._release(session, consumer, ids, owner)
 
-        await self._database.join(work)
+        await self._database.write_or_join(work)
 
     async def release(self, consumer: str, ids: Sequence[str], owner: str) -> None:
-        """See `Marks.release`."""
-        await self._database.join(lambda session: self._release(session, consumer, ids, owner))
+        """Remove claims, so that the messages can be handled again."""
+        await self._database.write_or_join(lambda session: self._release(session, consumer, ids, owner))
 
-    async def _remove(self, where: str, values: Sequence[object], age: float, limit: int) -> int:
+    async def _remove_old(self, where: str, values: Sequence[object], age: float, limit: int) -> int:
         """Remove marks that are not claimed. The first ``?`` of `where` is the time `age` seconds ago."""
 
         async def work(session: Session) -> int:
             now = await session.now()
             sql = f"select consumer, message_id from streamfw_mark where {where} and consumer <> ? "
             sql += f"and coalesce(owned_until, 0) < ? limit ? {self._dialect.skip_locked}"
-            old = await session.rows(sql, [now - int(min(age, 1e11) * SECOND), *values, b"", now, limit])
-            await session.many(f"delete from streamfw_mark where {_ONE}", old)
-            return len(old)
+            keys = await session.rows(sql, [now - int(min(age, 1e11) * SECOND), *values, b"", now, limit])
+            await session.run_many(f"delete from streamfw_mark where {_BY_KEY}", keys)
+            return len(keys)
 
         return await self._database.write(work)
 
     async def prune(self, age: float, limit: int) -> int:
-        """See `Marks.prune`."""
-        return await self._remove("made < ?", [], age, limit)
+        """Remove at most `limit` marks that are older than `age` seconds, and return their number."""
+        return await self._remove_old("made < ?", [], age, limit)
 
     async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
-        """See `Marks.expire`."""
-        removed = await self._remove("expires < ?", [], 0, limit)
+        """Remove expired marks, and those of `consumers` that have no expiry and are older than `age` seconds."""
+        removed = await self._remove_old("expires < ?", [], 0, limit)
         keys = list(map(as_key, consumers))
         if keys:
-            where = f"expires is null and made < ? and consumer in ({slots(keys)})"
-            removed += await self._remove(where, keys, age, limit)
+            where = f"expires is null and made < ? and consumer in ({qmarks(keys)})"
+            removed += await self._remove_old(where, keys, age, limit)
         return removed

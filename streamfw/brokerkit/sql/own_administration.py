@@ -1,4 +1,8 @@
-"""Status, waiting rows and dead rows of a service's tables. The async functions are work; see `database`."""
+"""Reads the status and the waiting rows of a service's own tables, and manages their dead rows.
+
+Functions with a `session` run inside a transaction of `Database`. A `Reader` is a queue in such a table, and its
+`OwnLayout` has the fragments of SQL.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,8 @@ from logging import Logger
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.own_tables.commands import as_letter, refuse_hidden, restore_row, statuses
-from streamfw.brokerkit.own_tables.filling import CLEARED
+from streamfw.brokerkit.own_tables.commands import as_dead_letter, collect_statuses, refuse_if_not_pending, restore_row
+from streamfw.brokerkit.own_tables.filling import CLEARED_EXPIRY
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
 from streamfw.brokerkit.own_tables.rows import TableRow
@@ -17,21 +21,21 @@ from streamfw.contracts.administration import DeadLetters, QueueStatus
 from streamfw.message import Headers, Message
 
 from .database import SECOND, Database, Session, chunks
-from .inserts import Inserts, insert_row
+from .inserts import OwnInserts, insert_row
 from .own_layout import OwnLayout
-from .own_rows import due_rows, messages_of, row_from_json, selected
-from .queues import Queues
+from .own_rows import due_condition, records_to_rows, row_from_json, select_list
+from .queues import StandardTable
 
-_ANY_SIZE = 2**31 - 1
-_FIRST = 1000  # rows that are read for an age
+_ANY_SIZE = 2**31 - 1  # bytes; as a limit, it lets every body through
+_AGE_SAMPLE_ROWS = 1000
 
 
-async def _count(session: Session, layout: OwnLayout, where: str, values: Sequence[object]) -> int:
+async def _count_rows(session: Session, layout: OwnLayout, where: str, values: Sequence[object]) -> int:
     ((count,),) = await session.rows(f"select count(*) from {layout.sql} where {where}", [*layout.values, *values])
     return int(count)
 
 
-async def _age(
+async def _oldest_age(
     session: Session, layout: OwnLayout, where: str, values: Sequence[object], roles: Sequence[str]
 ) -> float | None:
     """Return the greatest age of some rows. A row's age counts from the latest of its times in `roles`. None: a row has
@@ -41,106 +45,124 @@ async def _age(
     """
     columns = [layout.roles[role] for role in roles if role in layout.roles and not layout.roles[role].facts.is_flag]
     selected = ", ".join([column.sql for column in columns]) or "null"
-    first = await session.now()
-    now = first
-    for place in range(len(columns) or 1):
-        order = ", ".join([column.ordered for column in columns[place:] + columns[:place]]) or "1"
-        sql = f"select {selected} from {layout.sql} where {where} order by {order} limit {_FIRST}"
+    oldest = await session.now()
+    now = oldest
+    for i in range(len(columns) or 1):
+        order = ", ".join([column.time_order for column in columns[i:] + columns[:i]]) or "1"
+        sql = f"select {selected} from {layout.sql} where {where} order by {order} limit {_AGE_SAMPLE_ROWS}"
         for row in await session.rows(sql, [*layout.values, *values]):
-            since = max([column.time(value) or 0 for column, value in zip(columns, row, strict=False)], default=0)
+            since = max(
+                [column.decode_time(value) or 0 for column, value in zip(columns, row, strict=False)], default=0
+            )
             if since <= 0:  # a due time of 0 means "at once", and not 1970
                 return None
-            first = min(first, since)
-    return (now - first) / SECOND
+            oldest = min(oldest, since)
+    return (now - oldest) / SECOND
 
 
-async def _status(session: Session, inserts: Inserts, reader: Reader) -> list[QueueStatus]:
+async def _reader_status(session: Session, inserts: OwnInserts, reader: Reader) -> list[QueueStatus]:
+    """Return the status of a reader's queue, and that of its dead rows if the table marks them."""
     layout = await inserts.read_layout(session, reader.table)
     now = await session.now()
-    free, until = layout.passed("leased_until", now)
-    due, times = due_rows(layout, now, reader.ordered)
-    total = await _count(session, layout, layout.wanted, [])
-    unleased = await _count(session, layout, f"{layout.wanted} and {free}", until)
-    ready = f"{layout.wanted} and {free} and {due}", [*until, *times]
-    waiting = await _count(session, layout, *ready)
-    oldest = await _age(session, layout, *ready, ["created", "due", "leased_until"]) if waiting else 0.0
+    is_free, free_values = layout.time_passed("leased_until", now)
+    is_due, due_values = due_condition(layout, now, reader.ordered)
+    total = await _count_rows(session, layout, layout.claimable, [])
+    unleased = await _count_rows(session, layout, f"{layout.claimable} and {is_free}", free_values)
+    ready = f"{layout.claimable} and {is_free} and {is_due}", [*free_values, *due_values]
+    waiting = await _count_rows(session, layout, *ready)
+    oldest = await _oldest_age(session, layout, *ready, ["created", "due", "leased_until"]) if waiting else 0.0
     delayed = max(0, unleased - waiting)
     in_work = max(0, total - unleased) if layout.table.form == "lease" else None
-    found = [
+    results = [
         QueueStatus(
             name=reader.name, group=reader.group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest
         )
     ]
     if reader.table.marks_dead and reader.dead_letter:
-        count = await _count(session, layout, layout.dead, [])
-        oldest = await _age(session, layout, layout.dead, [], ["created", "dead"]) if count else 0.0
-        found.append(QueueStatus(name=reader.dead_letter, group="", waiting=count, delayed=0, in_work=0, oldest=oldest))
-    return found
+        count = await _count_rows(session, layout, layout.dead, [])
+        oldest = await _oldest_age(session, layout, layout.dead, [], ["created", "dead"]) if count else 0.0
+        results.append(
+            QueueStatus(name=reader.dead_letter, group="", waiting=count, delayed=0, in_work=0, oldest=oldest)
+        )
+    return results
 
 
-async def read_tables(session: Session, inserts: Inserts, readers: Sequence[Reader], log: Logger) -> list[QueueStatus]:
-    """See `statuses`."""
+async def read_table_statuses(
+    session: Session, inserts: OwnInserts, readers: Sequence[Reader], log: Logger
+) -> list[QueueStatus]:
+    """Return the statuses of these readers; see `collect_statuses`."""
 
-    async def names(table: QueueTable) -> list[str]:
+    async def read_names(table: QueueTable) -> list[str]:
         layout = await inserts.read_layout(session, table)
-        found = await session.rows(f"select distinct {layout.roles['queue'].exact} from {layout.sql} order by 1")
-        return [str(row[0]) for row in found if row[0]]
+        rows = await session.rows(f"select distinct {layout.roles['queue'].exact} from {layout.sql} order by 1")
+        return [str(row[0]) for row in rows if row[0]]
 
-    return await statuses(inserts.routes, readers, partial(_status, session, inserts), names, log)
+    return await collect_statuses(inserts.routes, readers, partial(_reader_status, session, inserts), read_names, log)
 
 
-async def _rows(
-    session: Session, layout: OwnLayout, name: str, rest: str, values: Sequence[object], inline: int = _ANY_SIZE
+async def _read_with_errors(
+    session: Session,
+    layout: OwnLayout,
+    name: str,
+    condition: str,
+    values: Sequence[object],
+    max_inline_bytes: int = _ANY_SIZE,
 ) -> list[tuple[TableRow, object]]:
-    """Return rows as messages, each with its error. `rest` follows ``where``."""
-    sql = f"select {layout.sql_of('error')}, {selected(layout)} from {layout.sql} where {rest}"
-    records = await session.rows(sql, [inline, *layout.values, *values])
-    rows = messages_of(layout, [record[1:] for record in records], name, Claim(0, 0.0))
+    """Return rows as messages, each with its error. `condition` is all that follows ``where``."""
+    sql = f"select {layout.sql_of('error')}, {select_list(layout)} from {layout.sql} where {condition}"
+    records = await session.rows(sql, [max_inline_bytes, *layout.values, *values])
+    rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     for row in rows:
         row.attempt -= 1
         if not isinstance(row.raw_headers, Headers):
-            row.raw_headers = header_column.readable(row.raw_headers)
+            row.raw_headers = header_column.decode_or_empty(row.raw_headers)
     return [(row, record[0]) for row, record in zip(rows, records, strict=True)]
 
 
-async def read_rows(session: Session, inserts: Inserts, reader: Reader, limit: int) -> list[Message]:
+async def read_waiting_rows(session: Session, inserts: OwnInserts, reader: Reader, limit: int) -> list[Message]:
     """Return the first rows that are not leased, the delayed ones last."""
     layout = await inserts.read_layout(session, reader.table)
     now = await session.now()
-    free, until = layout.passed("leased_until", now)
-    due, times = due_rows(layout, now, reader.ordered)
-    found: list[Message] = []
-    for when in (due, f"not ({due})"):
-        rest = f"{layout.wanted} and {free} and {when} order by {layout.order_for(reader.ordered)} limit ?"
-        found += [
-            row for row, _ in await _rows(session, layout, reader.name, rest, [*until, *times, limit - len(found)])
+    is_free, free_values = layout.time_passed("leased_until", now)
+    is_due, due_values = due_condition(layout, now, reader.ordered)
+    messages: list[Message] = []
+    for timing in (is_due, f"not ({is_due})"):
+        condition = f"{layout.claimable} and {is_free} and {timing} order by {layout.order_for(reader.ordered)} limit ?"
+        messages += [
+            row
+            for row, _ in await _read_with_errors(
+                session, layout, reader.name, condition, [*free_values, *due_values, limit - len(messages)]
+            )
         ]
-    return found
+    return messages
 
 
-def _without_deadline(headers: object) -> object:
+def _without_expiry(headers: object) -> object:
+    """Return the value of a column for headers with its expiry header renamed, so that a requeued row does
+    not expire.
+    """
     if isinstance(headers, bytes):
-        return headers.replace(CLEARED[0].encode(), CLEARED[1].encode())
-    return headers.replace(*CLEARED) if isinstance(headers, str) else headers
+        return headers.replace(CLEARED_EXPIRY[0].encode(), CLEARED_EXPIRY[1].encode())
+    return headers.replace(*CLEARED_EXPIRY) if isinstance(headers, str) else headers
 
 
-async def _reset(session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> int:
-    """Make ended rows new again, and return their number."""
-    fresh = layout.fresh(await session.now())
-    among, parts = layout.among(ids)
+async def _reset_rows(session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> int:
+    """Make finished rows new again, and return their number."""
+    reset_values = layout.reset_values(await session.now())
+    has_id, id_values = layout.with_ids(ids)
     if (headers := layout.roles.get("headers")) is not None:
-        sql = f"select {headers.sql}, {layout.id_list} from {layout.by_id} where {among} and instr({headers.sql}, ?)"
-        for record in await session.rows(sql, [*parts, CLEARED[0]]):
-            one, values = layout.among([layout.id_of(record)])
-            sql = f"update {layout.by_id} set {headers.sql} = ? where {one} and not ({layout.unfinished})"
-            await session.run(sql, [_without_deadline(record[0]), *values])
-    changes = ", ".join([f"{layout.columns[name].sql} = ?" for name in fresh])
-    sql = f"update {layout.by_id} set {changes} where {among} and not ({layout.unfinished})"
-    return await session.run(sql, [*fresh.values(), *parts])
+        sql = f"select {headers.sql}, {layout.id_list} from {layout.by_id} where {has_id} and instr({headers.sql}, ?)"
+        for record in await session.rows(sql, [*id_values, CLEARED_EXPIRY[0]]):
+            is_row, values = layout.with_ids([layout.id_of(record)])
+            sql = f"update {layout.by_id} set {headers.sql} = ? where {is_row} and not ({layout.unfinished})"
+            await session.run(sql, [_without_expiry(record[0]), *values])
+    changes = ", ".join([f"{layout.columns[name].sql} = ?" for name in reset_values])
+    sql = f"update {layout.by_id} set {changes} where {has_id} and not ({layout.unfinished})"
+    return await session.run(sql, [*reset_values.values(), *id_values])
 
 
 class _CopiedRow:
-    """See `CopiedRow`."""
+    """The row in the header of a dead letter, with the statements that restore it. It implements `CopiedRow`."""
 
     def __init__(self, session: Session, layout: OwnLayout, fields: Mapping[str, RowId]) -> None:
         self._session = session
@@ -150,21 +172,23 @@ class _CopiedRow:
 
     async def reset(self) -> bool:
         row_id = self._layout.id_of([self.fields.get(column) for column in self._layout.table.ids])
-        return bool(await _reset(self._session, self._layout, [row_id]))
+        return bool(await _reset_rows(self._session, self._layout, [row_id]))
 
     async def insert(self, columns: Sequence[str]) -> str | None:
-        kept: dict[str, object] = {name: self.fields[name] for name in columns}
-        if (headers := self._layout.table.headers) in kept:
-            kept[headers] = _without_deadline(kept[headers])
-        return await insert_row(self._session, self._layout, kept | self._layout.fresh(await self._session.now()))
+        values: dict[str, object] = {name: self.fields[name] for name in columns}
+        if (headers := self._layout.table.headers) in values:
+            values[headers] = _without_expiry(values[headers])
+        return await insert_row(
+            self._session, self._layout, values | self._layout.reset_values(await self._session.now())
+        )
 
 
-async def restore(session: Session, inserts: Inserts | None, name: str, raw: bytes) -> str | None:
-    """See `restore_row`."""
+async def restore_own_row(session: Session, inserts: OwnInserts | None, name: str, raw: bytes) -> str | None:
+    """Restore the row `raw` from a dead letter into the table of `name`. Return why that is impossible, or None."""
 
     async def read(table: QueueTable) -> _CopiedRow:
         assert inserts is not None
-        return _CopiedRow(session, await inserts.layout(session, table, fresh=1.0), row_from_json(raw))
+        return _CopiedRow(session, await inserts.cached_layout(session, table, max_age=1.0), row_from_json(raw))
 
     return await restore_row(TableRoutes() if inserts is None else inserts.routes, name, read)
 
@@ -172,21 +196,21 @@ async def restore(session: Session, inserts: Inserts | None, name: str, raw: byt
 class DeadRows(DeadLetters):
     """The rows that are marked in the column `dead`. Each call is one transaction."""
 
-    def __init__(self, database: Database, queues: Queues, inserts: Inserts, reader: Reader) -> None:
+    def __init__(self, database: Database, queues: StandardTable, inserts: OwnInserts, reader: Reader) -> None:
         self._database = database
         self._queues = queues
         self._inserts = inserts
         self._reader = reader
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """See `DeadLetters.list`."""
+        """Return up to `limit` dead rows as dead letters, the oldest first."""
         reader = self._reader
 
         async def work(session: Session) -> Sequence[Message]:
             layout = await self._inserts.read_layout(session, reader.table)
-            rest = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list} limit ?"
-            found = await _rows(session, layout, reader.dead_letter or "", rest, [limit])
-            return [as_letter(row, str(error or ""), reader) for row, error in found]
+            condition = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list} limit ?"
+            rows = await _read_with_errors(session, layout, reader.dead_letter or "", condition, [limit])
+            return [as_dead_letter(row, str(error or ""), reader) for row, error in rows]
 
         return await self._database.read(work)
 
@@ -194,48 +218,53 @@ class DeadRows(DeadLetters):
         return [letter async for page in self._pages(message_ids) for letter in page]
 
     async def _pages(self, message_ids: Sequence[str] | None = None) -> AsyncGenerator[Sequence[Message], None]:
-        layout, ids = await self._database.read(partial(self._chosen, message_ids=message_ids))
-        for some in chunks(ids, 200):
-            yield await self._database.read(partial(self._read, layout=layout, ids=some))
+        layout, ids = await self._database.read(partial(self._find_dead_rows, message_ids=message_ids))
+        for chunk in chunks(ids, 200):
+            yield await self._database.read(partial(self._read_letters, layout=layout, ids=chunk))
 
-    async def _read(self, session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> Sequence[Message]:
-        among, values = layout.among(ids)
-        rest = f"{layout.dead} and {among} order by {layout.sql_of('dead')}, {layout.id_list}"
-        found = await _rows(session, layout, self._reader.dead_letter or "", rest, values)
-        return [as_letter(row, str(error or ""), self._reader) for row, error in found]
+    async def _read_letters(self, session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> Sequence[Message]:
+        has_id, values = layout.with_ids(ids)
+        condition = f"{layout.dead} and {has_id} order by {layout.sql_of('dead')}, {layout.id_list}"
+        rows = await _read_with_errors(session, layout, self._reader.dead_letter or "", condition, values)
+        return [as_dead_letter(row, str(error or ""), self._reader) for row, error in rows]
 
-    async def _chosen(self, session: Session, message_ids: Sequence[str] | None) -> tuple[OwnLayout, Sequence[RowId]]:
+    async def _find_dead_rows(
+        self, session: Session, message_ids: Sequence[str] | None
+    ) -> tuple[OwnLayout, Sequence[RowId]]:
+        """Return the table's layout, and the ids of the dead rows with these message ids (None: all), the
+        oldest first.
+        """
         layout = await self._inserts.read_layout(session, self._reader.table)
         oldest_first = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list}"
-        rows = await _rows(session, layout, "", oldest_first, [], inline=0)
+        rows = await _read_with_errors(session, layout, "", oldest_first, [], max_inline_bytes=0)
         wanted = None if message_ids is None else set(message_ids)
         return layout, [row.id for row, _ in rows if wanted is None or row.message_id in wanted]
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.requeue`."""
+        """Make these dead rows, or all, pending again. If one would still not be claimed, nothing is changed."""
 
         async def work(session: Session) -> int:
-            layout, ids = await self._chosen(session, message_ids)
-            done = 0
-            for some in chunks(ids, 200):
-                count = await _reset(session, layout, some)
-                among, parts = layout.among(some)
-                pending = await _count(session, layout, f"{layout.wanted} and {among}", parts)
-                refuse_hidden(layout.table, count - pending)
-                done += count
-            return done
+            layout, ids = await self._find_dead_rows(session, message_ids)
+            requeued = 0
+            for chunk in chunks(ids, 200):
+                count = await _reset_rows(session, layout, chunk)
+                has_id, id_values = layout.with_ids(chunk)
+                pending = await _count_rows(session, layout, f"{layout.claimable} and {has_id}", id_values)
+                refuse_if_not_pending(layout.table, count - pending)
+                requeued += count
+            return requeued
 
-        done = await self._database.write(work)
+        requeued = await self._database.write(work)
         self._queues.on_stored([self._reader.name])
-        return done
+        return requeued
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.purge`. The rows are deleted."""
+        """Delete these dead rows, or all, and return their number."""
 
         async def work(session: Session) -> int:
-            layout, ids = await self._chosen(session, message_ids)
+            layout, ids = await self._find_dead_rows(session, message_ids)
             sql = f"{layout.delete} where {layout.dead} and "
-            parts = map(layout.among, chunks(ids, 200))
-            return sum([await session.run(sql + among, [*layout.values, *values]) for among, values in parts])
+            conditions = map(layout.with_ids, chunks(ids, 200))
+            return sum([await session.run(sql + has_id, [*layout.values, *values]) for has_id, values in conditions])
 
         return await self._database.write(work)

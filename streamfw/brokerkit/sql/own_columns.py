@@ -1,5 +1,8 @@
-"""A column of a service's table, and its values. It knows how Django and SQLAlchemy store what a database has no type
-for: a UUID as 32 hexadecimal digits, and a duration as microseconds in a ``bigint`` or as a time after 1970."""
+"""A column of a service's own table, which converts between its values and those of messages.
+
+It knows how Django and SQLAlchemy store what a database has no type for: a UUID as 32 hexadecimal digits, and a
+duration as microseconds in a ``bigint`` or as a time after 1970.
+"""
 
 from __future__ import annotations
 
@@ -16,106 +19,112 @@ from uuid import UUID
 import msgspec
 
 from streamfw.brokerkit.own_tables.facts import ColumnFacts
-from streamfw.brokerkit.own_tables.filling import Time, Value
+from streamfw.brokerkit.own_tables.filling import RoleValue, TimeValue
 from streamfw.brokerkit.own_tables.publishing import without_years
-from streamfw.codec.row_types import Wanted, json_value, takes_text
+from streamfw.codec.row_types import AcceptedTypes, json_value, takes_text
 
 from .database import SECOND
 from .layout import Column
 
 EPOCH: Final = datetime(1970, 1, 1)
-TICK: Final = timedelta(microseconds=1)
-_AS_THEY_ARE: Final = ("text", "integer", "number", "uuid", "enum", "other")
-_CONVERTED: Final = frozenset({dict, list, timedelta})
+MICROSECOND: Final = timedelta(microseconds=1)
+_UNCONVERTED_KINDS: Final = ("text", "integer", "number", "uuid", "enum", "other")
+_CONVERTED_CLASSES: Final = frozenset({dict, list, timedelta})  # a handler that wants one of these needs a conversion
 _JSON: Final = msgspec.json.Encoder(decimal_format="number")
 _is_uuid: Final = re.compile(r"[\da-fA-F]{8}(-[\da-fA-F]{4}){3}-[\da-fA-F]{12}", re.ASCII).fullmatch
 
 
 class OwnColumn(Column, ABC):
-    """See `Column`. An integer holds a time as seconds since 1970. A back end adds its timestamps, which are in UTC."""
+    """A `Column` of any type. An integer holds a time as seconds since 1970. A back end adds its timestamps, in UTC."""
 
     def __init__(self, sql: str, facts: ColumnFacts) -> None:
         super().__init__(sql)
         self.facts = facts
         self.nullable = facts.nullable
         self._in_seconds = facts.kind in ("integer", "boolean")
-        self.step = SECOND if self._in_seconds else 1
+        self.precision = SECOND if self._in_seconds else 1
 
     @abstractmethod
     def literal(self, value: str | int) -> str:
         """Return a value as SQL, which lets the database match it with the condition of an index."""
 
     @abstractmethod
-    def _timestamp(self, time: datetime) -> object:
+    def _encode_timestamp(self, time: datetime) -> object:
         """Return a time in UTC, without a zone, as the value of a timestamp."""
 
-    def stored(self, time: int) -> object:
-        """See `Column.stored`."""
-        return time // SECOND if self._in_seconds else self._timestamp(EPOCH + time * TICK)
+    def encode_time(self, time: int) -> object:
+        """Return a time in microseconds since 1970 as a value of this column."""
+        return time // SECOND if self._in_seconds else self._encode_timestamp(EPOCH + time * MICROSECOND)
 
-    def time(self, value: object) -> int | None:
-        """See `Column.time`."""
+    def decode_time(self, value: object) -> int | None:
+        """Return the time in a value as microseconds since 1970, or None if it has none."""
         if isinstance(value, int | float):
             return int(value * SECOND) if math.isfinite(value * SECOND) else None
-        time = _utc(value)
-        return None if time is None else (time - EPOCH) // TICK
+        moment = _parse_utc(value)
+        return None if moment is None else (moment - EPOCH) // MICROSECOND
 
-    def token(self, number: int) -> object:
-        """See `Column.token`."""
+    def encode_token(self, number: int) -> object:
+        """Return the token of a claim as an integer, as the 32 digits of a UUID, or as text."""
         return number if self._in_seconds else f"{number:032x}" if self.facts.kind == "uuid" else str(number)
 
-    def of_text(self, key: str) -> object:
-        """See `Column.of_text`. The key of a message has bytes as hexadecimal digits."""
+    def encode_key(self, key: str) -> object:
+        """Return the key of a message as a value of this column. A key has bytes as hexadecimal digits."""
         with suppress(ValueError):
             return bytes.fromhex(key) if self.facts.kind == "bytes" else key
         return key
 
-    def value(self, role: str, value: Value, now: int) -> object:
-        """Return a value of `streamfw.brokerkit.own_tables.filling`."""
-        if isinstance(value, Time):
-            return self.stored(now if value is Time.NOW else SECOND)  # MySQL's timestamps begin there
-        return self.token(0) if role == "token" and value == 0 else value
+    def value(self, role: str, value: RoleValue, now: int) -> object:
+        """Return the initial value of a role (a `RoleValue`) as a value of this column."""
+        if isinstance(value, TimeValue):
+            return self.encode_time(now if value is TimeValue.NOW else SECOND)  # MySQL's timestamps begin there
+        return self.encode_token(0) if role == "token" and value == 0 else value
 
-    def mark(self, now: int) -> object:
+    def mark_value(self, now: int) -> object:
         """Return the value that marks a row as done or dead."""
-        return 1 if self.facts.is_flag else self.stored(now)
+        return 1 if self.facts.is_flag else self.encode_time(now)
 
     @property
-    def unset(self) -> str:
-        """See `Column.unset`."""
+    def is_unset(self) -> str:
+        """The condition that this time or flag does not mark its row as done or dead."""
         if not self.facts.is_flag:
             return f"{self.sql} is null"
         return f"coalesce({self.sql}, 0) = 0" if self.nullable else f"{self.sql} = 0"
 
-    def fitted(self, value: object) -> object:
-        """See `Column.fitted`."""
+    def clamp(self, value: object) -> object:
+        """Return a count reduced to the largest that the column can store. Other values stay."""
         return min(value, self.facts.largest) if isinstance(value, int) else value
 
-    def plain(self, value: object, wanted: Wanted) -> object:
+    def to_json(self, value: object, wanted: AcceptedTypes) -> object:
         """Return a value for the JSON of its row. `wanted`: the classes that the handler accepts."""
         kind = self.facts.kind
-        if value is None or (type(value) in (str, int) and kind in _AS_THEY_ARE and not wanted & _CONVERTED):
+        if value is None or (
+            type(value) in (str, int) and kind in _UNCONVERTED_KINDS and not wanted & _CONVERTED_CLASSES
+        ):
             return value
-        if kind == "timestamp" and (not wanted or wanted & {datetime, timedelta}) and (time := _utc(value)) is not None:
-            return time - EPOCH if timedelta in wanted else time.replace(tzinfo=UTC)
+        if (
+            kind == "timestamp"
+            and (not wanted or wanted & {datetime, timedelta})
+            and (moment := _parse_utc(value)) is not None
+        ):
+            return moment - EPOCH if timedelta in wanted else moment.replace(tzinfo=UTC)
         if isinstance(value, str) and kind == "json":
             with suppress(ValueError, msgspec.DecodeError, ArithmeticError, RecursionError):
                 return json_value(value, wanted) if str in wanted else msgspec.json.decode(value, type=msgspec.Raw)
         elif isinstance(value, str) and kind == "bytes" and bytes in wanted:
             return value.encode("utf-8", "surrogateescape")
         elif isinstance(value, int) and timedelta in wanted and self._in_microseconds:
-            return value * TICK
+            return value * MICROSECOND
         elif kind == "boolean" and value in (0, 1) and int not in wanted:
             return bool(value)
         elif isinstance(value, bytes) and len(value) == 16 and UUID in wanted:
             return UUID(bytes=value)
-        return _plain(value, wanted)
+        return _untyped_to_json(value, wanted)
 
     @property
     def _in_microseconds(self) -> bool:
         return self.facts.type.lower().startswith("bigint")
 
-    def taken(self, value: object) -> object:
+    def from_json(self, value: object) -> object:
         """Return a value of JSON, or the bytes of a body or of headers, for this column. Raises `ValueError`."""
         kind = self.facts.kind
         if isinstance(value, bytes):
@@ -128,29 +137,29 @@ class OwnColumn(Column, ABC):
             return UUID(value).bytes if _is_uuid(value) else b64decode(value, validate=True)
         if kind == "uuid" and _is_uuid(value):
             return UUID(value).hex
-        if kind == "integer" and (span := duration_in(value)) is not None:
-            return span // TICK if self._in_microseconds else span.total_seconds()
-        if kind == "timestamp" and (span := duration_in(value)) is not None:
-            return self._timestamp(EPOCH + span)
-        if kind == "timestamp" and (time := _utc(value)) is not None:
-            return self._timestamp(time)
+        if kind == "integer" and (duration := parse_duration(value)) is not None:
+            return duration // MICROSECOND if self._in_microseconds else duration.total_seconds()
+        if kind == "timestamp" and (duration := parse_duration(value)) is not None:
+            return self._encode_timestamp(EPOCH + duration)
+        if kind == "timestamp" and (moment := _parse_utc(value)) is not None:
+            return self._encode_timestamp(moment)
         if kind == "timestamp" and not self.facts.untyped:
             raise ValueError("a time is needed")
         return value
 
 
-def _utc(value: object) -> datetime | None:
+def _parse_utc(value: object) -> datetime | None:
     """Return the time in a value, in UTC and without a zone."""
     try:
-        time = datetime.fromisoformat(value) if isinstance(value, str) else value
-        if not isinstance(time, datetime):
+        moment = datetime.fromisoformat(value) if isinstance(value, str) else value
+        if not isinstance(moment, datetime):
             return None
-        return time.astimezone(UTC).replace(tzinfo=None) if time.tzinfo else time
+        return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
     except (ValueError, OverflowError):
         return None
 
 
-def duration_in(text: str) -> timedelta | None:
+def parse_duration(text: str) -> timedelta | None:
     """Return the duration in a text of ISO 8601."""
     if not text.startswith(("P", "-P")):
         return None
@@ -160,12 +169,13 @@ def duration_in(text: str) -> timedelta | None:
         return None
 
 
-def queried_value(value: object, wanted: Wanted) -> object:
-    """Like `OwnColumn.plain`, for a column of a query, whose type is not known."""
-    return _plain((_utc(value) or value) if datetime in wanted else value, wanted)
+def query_value_to_json(value: object, wanted: AcceptedTypes) -> object:
+    """Like `OwnColumn.to_json`, for a column of a query, whose type is not known."""
+    return _untyped_to_json((_parse_utc(value) or value) if datetime in wanted else value, wanted)
 
 
-def _plain(value: object, wanted: Wanted) -> object:
+def _untyped_to_json(value: object, wanted: AcceptedTypes) -> object:
+    """Return a value for the JSON of its row, judged only by its class and by the classes that the handler wants."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
     if isinstance(value, timedelta) and timedelta not in wanted and timedelta(0) <= value < timedelta(days=1):

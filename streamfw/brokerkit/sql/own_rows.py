@@ -1,4 +1,8 @@
-"""The statements for a table of the service."""
+"""The statements that claim and settle the rows of a service's own table, and the conversion of rows to messages.
+
+A *role* is an option of `QueueTable` that names a column. Without the role ``payload``, the row is its own message, as
+JSON. A *fence* is the value that proves that a leased row is still ours. A *record* is a row of a query's result.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +15,30 @@ from typing import TypeVar
 
 import msgspec
 
-from streamfw.brokerkit.failover import Moves
+from streamfw.brokerkit.failover import FailoverCounter
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, Failure, letter_headers
-from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
-from streamfw.brokerkit.own_tables.placeholders import filled
-from streamfw.brokerkit.own_tables.retries import REFUSED
+from streamfw.brokerkit.leases.table import (
+    BACK,
+    DEAD,
+    DEFER,
+    DONE,
+    RETRY,
+    FailureType,
+    RowUpdate,
+    dead_letter_headers_of,
+)
+from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
+from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
+from streamfw.brokerkit.own_tables.retries import REFUSAL_COOLDOWN_SECONDS
 from streamfw.brokerkit.own_tables.rows import (
-    PENDING,
-    Obstacle,
+    STILL_PENDING_TEXT,
     Obstructed,
-    Spared,
+    SkippedRows,
     StillPending,
     TableRow,
-    attempts_after,
-    recoveries,
+    UnclaimableRow,
+    attempts_to_store,
+    estimate_recovered,
 )
 from streamfw.brokerkit.own_tables.rules import check_lost_columns
 from streamfw.codec.frozen_time import encode_date
@@ -33,44 +46,47 @@ from streamfw.errors import BrokerError, BrokerRefused, UnknownRefusal
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
 
-from .database import SECOND, Record, Session, slots
+from .database import SECOND, ResultRow, Session, qmarks
 from .layout import Layout
-from .own_columns import queried_value
+from .own_columns import query_value_to_json
 from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
 T = TypeVar("T")
-_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
-_DUE = 2 + _ROLES.index("due")  # its place in a record
-_BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
-_MANY = 1000  # waiting rows whose keys a claim does not list
-_LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
+# A record has the body, ``leased_until``, these roles, the columns of the message, and the id.
+_SELECTED_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
+_DUE_INDEX = 2 + _SELECTED_ROLES.index("due")  # in a record
+_NON_BMP_CHARACTER = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
+_MAX_LISTED_KEYS = 1000  # with so many waiting rows, a claim does not list their keys
+_NULL_ID_CHECK_SECONDS = 5.0  # between two searches for rows without an id
 
 
 class _NotQueried(BrokerRefused):
     """The service's query lacks a column that it had."""
 
 
-def selected(layout: Layout) -> str:
-    """Return the columns for `messages_of`. They have one ``?``, for the largest body."""
+def select_list(layout: Layout) -> str:
+    """Return the columns for `records_to_rows`. They have one ``?``, for the largest body."""
     payload = layout.sql_of("payload", "''")
     body = f"case when coalesce(length({payload}), 0) <= ? then coalesce({payload}, '') end"
-    whole = [layout.columns[name].sql for name in _whole(layout)]
-    return ", ".join([body, layout.sql_of("leased_until"), *map(layout.sql_of, _roles(layout)), *whole, layout.id_list])
+    body_sql = [layout.columns[name].sql for name in _body_column_names(layout)]
+    return ", ".join(
+        [body, layout.sql_of("leased_until"), *map(layout.sql_of, _selected_roles(layout)), *body_sql, layout.id_list]
+    )
 
 
-def identifying(layout: Layout) -> str:
-    """Like `selected`, without a ``?``, for `messages_of` when only the ids of the messages matter."""
-    roles = [layout.sql_of(role) if role == "message_id" else "null" for role in _roles(layout)]
-    return ", ".join(["''", "null", *roles, *["null"] * len(_whole(layout)), layout.id_list])
+def id_select_list(layout: Layout) -> str:
+    """Like `select_list`, without a ``?``, for `records_to_rows` when only the ids of the messages matter."""
+    roles = [layout.sql_of(role) if role == "message_id" else "null" for role in _selected_roles(layout)]
+    return ", ".join(["''", "null", *roles, *["null"] * len(_body_column_names(layout)), layout.id_list])
 
 
-def _roles(layout: Layout) -> Sequence[str]:
-    """Return the roles for `_take_roles`, or nothing if the table has none of them."""
-    return () if layout.roles.keys().isdisjoint(_ROLES) else _ROLES
+def _selected_roles(layout: Layout) -> Sequence[str]:
+    """Return the roles for `_set_role_fields`, or nothing if the table has none of them."""
+    return () if layout.roles.keys().isdisjoint(_SELECTED_ROLES) else _SELECTED_ROLES
 
 
-def _whole(layout: Layout) -> list[str]:
+def _body_column_names(layout: Layout) -> list[str]:
     """Return the columns of the table that are read for a row that is its own message."""
     if not isinstance(layout, OwnLayout) or "payload" in layout.roles:
         return []
@@ -82,43 +98,50 @@ def _row_json(layout: OwnLayout, row: Mapping[str, object]) -> bytes:
     columns = layout.columns
     fields = {}
     for name, wanted in layout.body.items():
-        fields[name] = columns[name].plain(row[name], wanted) if name in columns else queried_value(row[name], wanted)
+        fields[name] = (
+            columns[name].to_json(row[name], wanted) if name in columns else query_value_to_json(row[name], wanted)
+        )
     return msgspec.json.encode(fields, enc_hook=encode_date)
 
 
-def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Claim) -> list[TableRow]:
-    """Return the deliveries for records of `selected`. Only the roles that the table has cost time."""
+def records_to_rows(layout: Layout, records: Sequence[ResultRow], name: str, claim: Claim) -> list[TableRow]:
+    """Return the deliveries for records of `select_list`. Only the roles that the table has cost time."""
     roles = layout.roles
     table = layout.table.table
     ids = [record[-1] for record in records] if len(layout.ids) == 1 else list(map(layout.id_of, records))
     rows: list[TableRow] = [
         SqlRow(
             name, body if (body := record[0]) is None or type(body) is bytes else as_bytes(body),
-            f"{table}:{row_id if type(row_id) is int else ','.join(map(_text, layout.parts(row_id)))}",
+            f"{table}:{row_id if type(row_id) is int else ','.join(map(_as_text, layout.id_values(row_id)))}",
             False, True, row_id, claim,
         )
         for record, row_id in zip(records, ids, strict=True)
     ]  # fmt: skip
-    if read := _roles(layout):
+    if selected_roles := _selected_roles(layout):
         for row, record in zip(rows, records, strict=True):
-            _take_roles(layout, row, record)
-    if isinstance(layout, OwnLayout) and "payload" not in roles and len(whole := _whole(layout)) == len(layout.body):
+            _set_role_fields(layout, row, record)
+    if (
+        isinstance(layout, OwnLayout)
+        and "payload" not in roles
+        and len(body_names := _body_column_names(layout)) == len(layout.body)
+    ):
         for row, record in zip(rows, records, strict=True):
-            _take_body(layout, row, dict(zip(whole, record[2 + len(read) :], strict=False)))
+            _set_body(layout, row, dict(zip(body_names, record[2 + len(selected_roles) :], strict=False)))
     return rows
 
 
-def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
+def _set_role_fields(layout: Layout, row: TableRow, record: ResultRow) -> None:
+    """Copy the message id, key, attempt, timestamp, headers and priority from a record into its row."""
     message_id, key, attempts, created, headers, priority = record[2:8]
     if message_id not in (None, ""):
-        row.message_id = _text(message_id)
+        row.message_id = _as_text(message_id)
         row.local_id = False
     if key is not None:
-        row.key = _text(key)
+        row.key = _as_text(key)
     if isinstance(attempts, int):
         row.attempt = attempts + 1 if attempts > 0 else 1
     if created is not None:
-        row.timestamp = (layout.roles["created"].time(created) or 0) / SECOND
+        row.timestamp = (layout.roles["created"].decode_time(created) or 0) / SECOND
         row.due = row.timestamp
     if headers and headers != "null":
         row.raw_headers = as_bytes(headers)
@@ -127,7 +150,8 @@ def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
         row.priority = priority
 
 
-def _take_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -> None:
+def _set_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -> None:
+    """Set a row's body from its values by column. If they cannot be encoded, set `fault` instead."""
     try:
         row.body = _row_json(layout, values) if layout.table.payload is None else as_bytes(values[layout.table.payload])
     except UnicodeEncodeError:
@@ -140,151 +164,187 @@ def _take_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -
         raise _NotQueried(f"table {layout.table.table!r}: query= returns no column {error}") from None
 
 
-def _text(value: object) -> str:
+def _as_text(value: object) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
-def due_rows(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = True) -> tuple[str, list[object]]:
+def due_condition(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = True) -> tuple[str, list[object]]:
     """Return the condition that a row does not wait for its time, nor if `ordered` for an earlier one of its key."""
-    due, values = layout.passed("due", now)
+    due, values = layout.time_passed("due", now)
     if not ordered or not values:
         return due, values
     key = layout.sql_of("key")
-    outer = ", ".join([f"{layout.sql}.{column}" for column in layout.sequence])
-    earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.sequence)}) < ({outer})"
+    outer = ", ".join([f"{layout.sql}.{column}" for column in layout.order_columns])
+    earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.order_columns)}) < ({outer})"
     if (exact := layout.roles["key"].exact) != key:
         earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
     if not retries_hold_key and "attempts" in layout.roles:
         earlier += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
-    waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.wanted} and not {due}"
-    return f"{due} and not exists ({waits})", [*values, *layout.values, *values]
+    earlier_waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.claimable} and not {due}"
+    return f"{due} and not exists ({earlier_waits})", [*values, *layout.values, *values]
 
 
 class OwnRows(SqlRows):
-    """See `SqlRows`."""
+    """`SqlRows` for a service's own table. It adds the service's SQL, and follows migrations of the table."""
 
     layout: OwnLayout
-    _looked = -_LOOK_AGAIN
+    _null_ids_checked_at = -_NULL_ID_CHECK_SECONDS
 
     @cached_property
-    def moves(self) -> Moves:
-        """Counted by the source."""
-        return Moves()
+    def moves(self) -> FailoverCounter:
+        """How often the server has changed. The source counts it."""
+        return FailoverCounter()
 
-    def _fenced(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
+    def _fenced_conditions(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
+        """Yield the conditions for these rows.
+
+        Unfenced rows from an earlier server are left out: their ids may be reused.
+        """
         if moves := self.moves.count:
             rows = [row for row in rows if row.fences or row.moves == moves]
-        return super()._fenced(rows)
+        return super()._fenced_conditions(rows)
 
     @cached_property
-    def _selected(self) -> str:  # type: ignore[override]
-        return selected(self.layout)
+    def _select_list(self) -> str:  # type: ignore[override]
+        return select_list(self.layout)
 
-    async def _following(self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_after_migration(self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
         """Run `action`, and repeat it with a new layout if a migration has removed something that it names. Raises
         `BrokerRefused` if the subscriber needs that. Without a `session`, the action has transactions of its own."""
-        old = self.layout
+        old_layout = self.layout
         try:
             return await action()
         except Exception as error:
-            if not isinstance(error, _NotQueried) and not self._dialect.lacks_name(error):
+            if not isinstance(error, _NotQueried) and not self._dialect.is_missing_name(error):
                 raise
-            new = await (self._database.read(old.read_again) if session is None else old.read_again(session))
-            if (new.facts, new.body) == (old.facts, old.body):
+            new_layout = await (
+                self._database.read(old_layout.read_again) if session is None else old_layout.read_again(session)
+            )
+            if (new_layout.facts, new_layout.body) == (old_layout.facts, old_layout.body):
                 raise
-        check_lost_columns(new.table, self.layout.body.keys() - new.body.keys(), new.decoder, self._database.log)
-        self._selected = selected(new)
-        self.layout = new
+        check_lost_columns(
+            new_layout.table, self.layout.body.keys() - new_layout.body.keys(), new_layout.decoder, self._database.log
+        )
+        self._select_list = select_list(new_layout)
+        self.layout = new_layout
         return await action()
 
     async def select(
-        self, session: Session, want: int, inline: int, claim: Claim, spared: Spared, ours: Collection[RowId] = ()
+        self,
+        session: Session,
+        limit: int,
+        max_inline_bytes: int,
+        claim: Claim,
+        skipped: SkippedRows,
+        own_ids: Collection[RowId] = (),
     ) -> list[TableRow]:
-        """See `SqlRows.select`."""
-        return await self._following(session, partial(super().select, session, want, inline, claim, spared, ours))
+        """Like `SqlRows.select`, and follow a migration of the table."""
+        return await self._retry_after_migration(
+            session, partial(super().select, session, limit, max_inline_bytes, claim, skipped, own_ids)
+        )
 
-    async def lock(self, session: Session, rows: Sequence[TableRow]) -> set[RowId]:
-        """See `SqlRows.lock`."""
-        return await self._following(session, partial(super().lock, session, rows))
+    async def lock_owned(self, session: Session, rows: Sequence[TableRow]) -> set[RowId]:
+        """Like `SqlRows.lock_owned`, and follow a migration of the table."""
+        return await self._retry_after_migration(session, partial(super().lock_owned, session, rows))
 
-    async def _renew(self, rows: Sequence[TableRow], untils: Sequence[int]) -> Collection[RowId]:
-        return await self._following(None, partial(super()._renew, rows, untils))
+    async def _renew(self, rows: Sequence[TableRow], expiries: Sequence[int]) -> Collection[RowId]:
+        return await self._retry_after_migration(None, partial(super()._renew, rows, expiries))
 
-    async def advance(self, session: Session) -> bool:
-        """See `SqlRows.advance`. Raises `Obstructed` for a row without an id, which no claim sees."""
+    async def promote_due_rows(self, session: Session) -> bool:
+        """Return False, because no rows need preparing.
+
+        Raises `Obstructed` for a row without an id, which no claim sees.
+        """
         layout = self.layout
-        if layout.nullable_ids and time.monotonic() - self._looked > _LOOK_AGAIN:
-            self._looked = time.monotonic()
+        if layout.nullable_ids and time.monotonic() - self._null_ids_checked_at > _NULL_ID_CHECK_SECONDS:
+            self._null_ids_checked_at = time.monotonic()
             missing = " or ".join([f"{column} is null" for column in layout.nullable_ids])
             sql = f"select 1 from {layout.sql} where ({missing}) and {layout.pending} limit 1"
             if await session.rows(sql, layout.values):
-                self._looked += REFUSED - 2 * _LOOK_AGAIN
+                # The next search comes shortly before this refusal's cooldown ends.
+                self._null_ids_checked_at += REFUSAL_COOLDOWN_SECONDS - 2 * _NULL_ID_CHECK_SECONDS
                 raise _obstructed(None, None, "its id is null: give it one, or delete it")
         return False
 
-    async def _first_rows(self, session: Session, where: str, values: Sequence[object], most: int) -> Sequence[Record]:
-        """An index of MySQL has the rows without a due time first. Those of their priority with one go before them."""
+    async def _read_candidates(
+        self, session: Session, where: str, values: Sequence[object], limit: int
+    ) -> Sequence[ResultRow]:
+        """Return the first candidates of a claim. Among equal priorities, those with a due time go before the others.
+
+        An index of MySQL has the rows without a due time first, so a second query may be needed.
+        """
         layout = self.layout
         due = self.layout.roles.get("due")
         if self._ordered or due is None or not due.nullable:
-            return await super()._first_rows(session, where, values, most)
+            return await super()._read_candidates(session, where, values, limit)
         priority = layout.sql_of("priority")
+        # A record is: no key, whether it lacks a due time, its priority, and its id.
         sql = f"select null, {due.sql} is null, {priority}, {layout.id_list} from {layout.sql} where {where}"
         order = f"order by {layout.order} limit ?"
-        first = await session.rows(f"{sql} {order}", [*values, most])
-        if len(first) == most and any(one[1] and one[2] == first[-1][2] for one in first):  # the limit cuts them off
-            alike = f"{sql} and {priority} <=> ? and {due.sql} is not null {order}"
-            first = [*first, *await session.rows(alike, [*values, first[-1][2], most])]
-        ranks = {rank: place for place, rank in enumerate(dict.fromkeys([one[2] for one in first]))}
-        return sorted(first, key=lambda one: (ranks[one[2]], one[1]))
+        first = await session.rows(f"{sql} {order}", [*values, limit])
+        # The limit cuts them off.
+        if len(first) == limit and any(record[1] and record[2] == first[-1][2] for record in first):
+            same_priority = f"{sql} and {priority} <=> ? and {due.sql} is not null {order}"
+            first = [*first, *await session.rows(same_priority, [*values, first[-1][2], limit])]
+        ranks = {rank: i for i, rank in enumerate(dict.fromkeys([record[2] for record in first]))}
+        return sorted(first, key=lambda record: (ranks[record[2]], record[1]))
 
     async def lease(self, session: Session, rows: Sequence[TableRow], claim: Claim) -> None:
-        """See `SqlRows.lease`. Raises `Obstructed` for the rows whose lease the table refuses."""
+        """Write the leases of rows. Raises `Obstructed` for a row whose lease the table refuses."""
         try:
             return await super().lease(session, rows, claim)
         except Exception as error:
-            if (why := self.layout.blame(error)) is None or self.layout.table.form != "lease":
+            if (reason := self.layout.row_refusal(error)) is None or self.layout.table.form != "lease":
                 raise
         if len(rows) == 1:
-            raise _obstructed(rows[0].id, rows[0].key if self._ordered else None, why)
+            raise _obstructed(rows[0].id, rows[0].key if self._ordered else None, reason)
         for row in rows:
             await self.lease(session, [row], claim)
 
-    async def _ready(self, session: Session, now: int) -> tuple[str, list[object]]:
-        """To check one row for earlier ones, MySQL reads all rows of its key. So there, only keys with a waiting row
-        are checked, and none that the claim passes over anyway."""
+    async def _ready_condition(self, session: Session, now: int) -> tuple[str, list[object]]:
+        """Return the condition that a row may be claimed now, with its values; see `due_rows`.
+
+        To check one row for earlier ones, MySQL reads all rows of its key. So there, only keys with a waiting row are
+        checked, and none that the claim skips anyway.
+        """
         layout = self.layout
-        checked, values = due_rows(layout, now, self._ordered, self._subscription.retries_hold_key)
-        if not (self._ordered and values and self._dialect.lock):
+        checked, values = due_condition(layout, now, self._ordered, self._subscription.retries_hold_key)
+        if not (self._ordered and values and self._dialect.for_update):
             return checked, values
-        due, times = layout.passed("due", now)
+        due, times = layout.time_passed("due", now)
         key = layout.roles["key"]
-        sql = f"select {key.sql} from {layout.sql} where {layout.mine} and {key.sql} is not null and not {due} limit ?"
-        waiting = [one[0] for one in await session.rows(sql, [*layout.values, *times, _MANY])]
-        if len(waiting) < _MANY:
-            if not (keys := set(waiting).difference(self.passed)):
+        sql = (
+            f"select {key.sql} from {layout.sql} where {layout.open_rows} and {key.sql} is not null and "
+            f"not {due} limit ?"
+        )
+        waiting = [record[0] for record in await session.rows(sql, [*layout.values, *times, _MAX_LISTED_KEYS])]
+        if len(waiting) < _MAX_LISTED_KEYS:
+            if not (keys := set(waiting).difference(self.skipped_keys)):
                 return due, times
-            unchecked, more = self._dialect.not_among(key.exact, keys)
-        elif self.passed:
-            unchecked = f"{key.exact} in ({slots(self.passed)})"
-            more = list(self.passed)
+            unchecked, key_values = self._dialect.not_in(key.exact, keys)
+        elif self.skipped_keys:
+            unchecked = f"{key.exact} in ({qmarks(self.skipped_keys)})"
+            key_values = list(self.skipped_keys)
         else:
             return checked, values
-        return f"{due} and case when {unchecked} then 1 else {checked} end", [*times, *more, *values]
+        return f"{due} and case when {unchecked} then 1 else {checked} end", [*times, *key_values, *values]
 
-    async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
+    async def _to_rows(self, session: Session, records: Sequence[ResultRow], claim: Claim) -> list[TableRow]:
+        """Return the deliveries for claimed records, with their due times, signs of a crash, lanes and
+        queried bodies.
+        """
         layout = self.layout
         subscription = self._subscription
-        rows = messages_of(layout, records, subscription.name, claim)
+        rows = records_to_rows(layout, records, subscription.name, claim)
         if (due := layout.roles.get("due")) is not None:
             for row, record in zip(rows, records, strict=True):
-                due_at = (due.time(record[_DUE]) or 0) / SECOND
+                due_at = (due.decode_time(record[_DUE_INDEX]) or 0) / SECOND
                 if due_at > row.due:
                     row.due = due_at
-        for place in [place for place, record in enumerate(records) if record[1] is not None]:
-            if (layout.roles["leased_until"].time(records[place][1]) or 0) > SECOND:
-                rows[place].expired = True
-                rows[place].recovered = recoveries(rows[place].attempt, subscription.attempts)
+        for i in [i for i, record in enumerate(records) if record[1] is not None]:
+            if (layout.roles["leased_until"].decode_time(records[i][1]) or 0) > SECOND:
+                rows[i].expired = True
+                rows[i].recovered = estimate_recovered(rows[i].attempt, subscription.attempts)
         for row in rows if self._ordered else ():
             row.lane = row.key
         if moves := self.moves.count:
@@ -292,196 +352,225 @@ class OwnRows(SqlRows):
                 row.moves = moves
         if layout.table.query is not None:
             for row in rows:
-                await self._join(session, row)
+                await self._run_query(session, row)
         return rows
 
-    async def _join(self, session: Session, row: TableRow) -> None:
-        where, values = self.layout.among([row.id])
-        claimed, joined = self.layout.joined(where)
+    async def _run_query(self, session: Session, row: TableRow) -> None:
+        """Set a row's body from the service's ``query=``. Unless that returns exactly one row, set `fault`."""
+        where, values = self.layout.with_ids([row.id])
+        with_claimed, relation = self.layout.query_clauses(where)
         try:
-            found = await session.named(f"{claimed} select * from {joined} limit 2", values)
+            results = await session.named_rows(f"{with_claimed} select * from {relation} limit 2", values)
         except Exception as error:
-            if (why := str(error) if isinstance(error, UnknownRefusal) else self.layout.blame(error)) is None:
+            if (reason := str(error) if isinstance(error, UnknownRefusal) else self.layout.row_refusal(error)) is None:
                 raise
-            raise _obstructed(row.id, row.key if self._ordered else None, why) from error
-        if len(found) == 1:
+            raise _obstructed(row.id, row.key if self._ordered else None, reason) from error
+        if len(results) == 1:
             row.fault = None
-            _take_body(self.layout, row, found[0])
+            _set_body(self.layout, row, results[0])
         else:
             row.body = b""
-            row.fault = f"query= returns {'several rows' if found else 'no row'} for it"
+            row.fault = f"query= returns {'several rows' if results else 'no row'} for it"
 
-    def _update(self, changes: Mapping[str, object]) -> tuple[str, list[object]]:
+    def _update_sql(self, changes: Mapping[str, object]) -> tuple[str, list[object]]:
         """Return an update of those roles that the table has, or empty text."""
         layout = self.layout
-        known = {one.sql: one.fitted(value) for role, value in changes.items() if (one := layout.roles.get(role))}
-        sql = f"update {layout.by_id} set {', '.join([f'{column} = ?' for column in known])}"
-        return sql if known else "", list(known.values())
+        by_column = {
+            target.sql: target.clamp(value) for role, value in changes.items() if (target := layout.roles.get(role))
+        }
+        sql = f"update {layout.by_id} set {', '.join([f'{column} = ?' for column in by_column])}"
+        return sql if by_column else "", list(by_column.values())
 
-    def _marks(self, state: str, now: int) -> dict[str, object]:
+    def _mark_values(self, state: str, now: int) -> dict[str, object]:
         """Return the values by role that mark a row as ``done`` or ``dead``."""
         column = self.layout.roles.get(state)
         status = self.layout.table.statuses.get(state)
-        marks = {} if column is None else {state: column.mark(now)}
+        marks = {} if column is None else {state: column.mark_value(now)}
         return marks if status is None else {**marks, "status": status}
 
-    def _finishing(self, attempt: int, now: int) -> tuple[str, list[object]]:
+    def _finish_sql(self, attempt: int, now: int) -> tuple[str, list[object]]:
         """Return the statement that finishes rows, without its condition, and its values."""
         if self.layout.table.deletes:
             return self.layout.delete, []
-        return self._update({"attempts": attempt, **self.layout.unleased, **self._marks("done", now)})
+        return self._update_sql({"attempts": attempt, **self.layout.unleased, **self._mark_values("done", now)})
 
-    async def _pending(self, session: Session, endings: Sequence[Ending[TableRow]], lock: str = "") -> set[RowId]:
+    async def _pending_ids(
+        self, session: Session, updates: Sequence[RowUpdate[TableRow]], lock: str = ""
+    ) -> set[RowId]:
         """Return the ids of those rows that a claim would take if they were free."""
-        parts = self._unfenced([one.row for one in endings])
+        conditions = self._unfenced_conditions([update.row for update in updates])
         layout = self.layout
-        where = [(f"{one} and {layout.wanted}", [*ids, *layout.values]) for one, ids in parts]
-        return await self._ids(session, where, lock)
+        where = [(f"{condition} and {layout.claimable}", [*ids, *layout.values]) for condition, ids in conditions]
+        return await self._select_ids(session, where, lock)
 
-    async def _write_apart(self, session: Session, endings: Sequence[Ending[TableRow]]) -> Collection[RowId]:
-        """Without a fence, only the filter tells whether the service's statement has ended a row."""
+    async def _write_outside_claim(self, session: Session, updates: Sequence[RowUpdate[TableRow]]) -> Collection[RowId]:
+        """Write outcomes outside of a claim's transaction.
+
+        Without a fence, only the filter tells whether the service's statement has finished a row.
+        """
         table = self.layout.table
-        if (table.on_done or table.on_dead) and (unfenced := [one for one in endings if not one.row.fences]):
-            pending = await self._following(session, partial(self._pending, session, unfenced, self._dialect.lock))
-            endings = [one for one in endings if one.row.fences or one.row.id in pending]
-        return await self.write_in(session, endings)
+        if (table.on_done or table.on_dead) and (unfenced := [update for update in updates if not update.row.fences]):
+            pending = await self._retry_after_migration(
+                session, partial(self._pending_ids, session, unfenced, self._dialect.for_update)
+            )
+            updates = [update for update in updates if update.row.fences or update.row.id in pending]
+        return await self.write_in(session, updates)
 
     async def _finish(self, rows: Sequence[TableRow]) -> int:
         if self.layout.table.on_done is None:
             return await super()._finish(rows)
-        return len(await self._write([Ending(row, DONE, 0.0, ACK) for row in rows], None))
+        return len(await self._write([RowUpdate(row, DONE, 0.0, ACK) for row in rows], None))
 
-    async def finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
-        """See `SqlRows.finish_in`."""
-        return await self._following(session, partial(self._finish_in, session, rows))
+    async def acknowledge_in(self, session: Session, rows: Sequence[TableRow]) -> int:
+        """Finish acknowledged rows in this transaction, and return their number.
+
+        It follows a migration of the table.
+        """
+        return await self._retry_after_migration(session, partial(self._finish_in, session, rows))
 
     async def _finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
         table = self.layout.table
         if table.on_done is not None:
-            return len(await self.write_in(session, [Ending(row, DONE, 0.0, ACK) for row in rows]))
+            return len(await self.write_in(session, [RowUpdate(row, DONE, 0.0, ACK) for row in rows]))
         count = 0
         now = 0 if table.done is None else await session.now()
-        counts = table.attempts is not None and not table.deletes
-        for attempt in {row.attempt for row in rows} if counts else (0,):
-            sql, values = self._finishing(attempt, now)
-            for where, more in self._fenced([row for row in rows if row.attempt == attempt] if counts else rows):
-                count += await session.run(f"{sql} where {where}", values + more)
-        if count < len(rows) and await self._ids(session, list(self._fenced(rows))):  # a trigger has skipped them
-            raise StillPending(PENDING)
+        stores_attempts = table.attempts is not None and not table.deletes
+        for attempt in {row.attempt for row in rows} if stores_attempts else (0,):
+            sql, values = self._finish_sql(attempt, now)
+            for where, fence_values in self._fenced_conditions(
+                [row for row in rows if row.attempt == attempt] if stores_attempts else rows
+            ):
+                count += await session.run(f"{sql} where {where}", values + fence_values)
+        # A trigger has skipped them.
+        if count < len(rows) and await self._select_ids(session, list(self._fenced_conditions(rows))):
+            raise StillPending(STILL_PENDING_TEXT)
         return count
 
-    async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
+    async def _apply_updates(self, session: Session, action: int, updates: Sequence[RowUpdate[TableRow]]) -> None:
+        """Apply updates with the same action: copy dead letters, change the rows, and run the service's statement.
+
+        Raises `StillPending` if a finished row would be claimed again.
+        """
         layout = self.layout
         now = await session.now()
         table = layout.table
-        copies = kind == DEAD and layout.table.copies
-        own = {DONE: table.on_done, DEAD: table.on_dead, RETRY: table.on_retry, DEFER: table.on_retry}.get(kind)
-        alike: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
-        for one in endings:
+        copies = action == DEAD and layout.table.copies
+        own_sql = {DONE: table.on_done, DEAD: table.on_dead, RETRY: table.on_retry, DEFER: table.on_retry}.get(action)
+        ids_by_statement: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
+        for update in updates:
             if copies:
-                await self._copy(session, one)
-            sql, values = self._finishing(one.row.attempt, now) if copies or kind == DONE else self._changes(one, now)
-            alike.setdefault((sql, tuple(values)), []).append(one.row.id)
-        for (sql, same), ids in alike.items():  # first, so that the service's statement has the last word
+                await self._copy_to_dead_letters(session, update)
+            sql, values = (
+                self._finish_sql(update.row.attempt, now)
+                if copies or action == DONE
+                else self._update_sql_for(update, now)
+            )
+            ids_by_statement.setdefault((sql, tuple(values)), []).append(update.row.id)
+        # First, so that the service's statement has the last word.
+        for (sql, shared_values), ids in ids_by_statement.items():
             if sql:
-                await self._change(session, sql, same, ids)
-        for one in endings:
-            if own is not None:
-                await self._run_own(session, own, one)
-        if kind in (DONE, DEAD) and await self._pending(session, endings):
-            raise StillPending(PENDING)
+                await self._run_for_ids(session, sql, shared_values, ids)
+        for update in updates:
+            if own_sql is not None:
+                await self._run_own_sql(session, own_sql, update)
+        if action in (DONE, DEAD) and await self._pending_ids(session, updates):
+            raise StillPending(STILL_PENDING_TEXT)
 
-    def _changes(self, one: Ending[TableRow], now: int) -> tuple[str, list[object]]:
+    def _update_sql_for(self, update: RowUpdate[TableRow], now: int) -> tuple[str, list[object]]:
+        """Return the statement for an update that neither deletes nor finishes its row, without a condition."""
         roles = self.layout.roles
-        changes = {"attempts": attempts_after(one), **self.layout.unleased}
-        if one.kind == BACK and one.row.recovered:  # see `recoveries`
-            changes["leased_until"] = roles["leased_until"].stored(now - SECOND)
-        if one.kind == DEAD:
-            changes |= {"error": _reason(one), **self._marks("dead", now)}
-        elif one.after and "due" in roles:
-            changes["due"] = roles["due"].after(now, one.after * SECOND)
-        return self._update(changes)
+        changes = {"attempts": attempts_to_store(update), **self.layout.unleased}
+        if update.action == BACK and update.row.recovered:  # see `estimate_recovered`
+            changes["leased_until"] = roles["leased_until"].encode_time(now - SECOND)
+        if update.action == DEAD:
+            changes |= {"error": _dead_letter_reason(update), **self._mark_values("dead", now)}
+        elif update.delay and "due" in roles:
+            changes["due"] = roles["due"].encode_time_after(now, update.delay * SECOND)
+        return self._update_sql(changes)
 
-    async def _run_own(self, session: Session, sql: str, one: Ending[TableRow]) -> None:
+    async def _run_own_sql(self, session: Session, sql: str, update: RowUpdate[TableRow]) -> None:
         """Run a statement of the service. If its column cannot store the characters of the error, replace them."""
-        reason = _reason(one)
-        if not reason.isascii() and self._dialect.lock:  # SQLite stores any text
-            for text in dict.fromkeys([reason, _BEYOND_PLANE.sub("\ufffd", reason)]):
+        reason = _dead_letter_reason(update)
+        if not reason.isascii() and self._dialect.for_update:  # SQLite stores any text
+            for text in dict.fromkeys([reason, _NON_BMP_CHARACTER.sub("\ufffd", reason)]):
                 await session.run("savepoint streamfw_own")
                 try:
-                    await session.run(*self._own_statement(sql, one, text))
+                    await session.run(*self._bind_own_sql(sql, update, text))
                     return
                 except Exception as error:
-                    if self.layout.blame(error) is None:
+                    if self.layout.row_refusal(error) is None:
                         raise
                 await session.run("rollback to savepoint streamfw_own")
             reason = reason.encode("ascii", "replace").decode()
-        await session.run(*self._own_statement(sql, one, reason))
+        await session.run(*self._bind_own_sql(sql, update, reason))
 
-    def _own_statement(self, sql: str, one: Ending[TableRow], error: str) -> tuple[str, list[object]]:
-        ids = dict(zip(self.layout.table.ids, self.layout.parts(one.row.id), strict=True))
-        known = {"id": one.row.id, "attempt": one.row.attempt, "delay": one.after, "error": error, **ids}
-        known = {self._dialect.verbatim(name): value for name, value in known.items()}
+    def _bind_own_sql(self, sql: str, update: RowUpdate[TableRow], error: str) -> tuple[str, list[object]]:
+        """Return a statement of the service with ``?`` for its named placeholders, and their values."""
+        ids = dict(zip(self.layout.table.ids, self.layout.id_values(update.row.id), strict=True))
+        by_name = {"id": update.row.id, "attempt": update.row.attempt, "delay": update.delay, "error": error, **ids}
+        by_name = {self._dialect.escape_qmarks(name): value for name, value in by_name.items()}
         values: list[object] = []
 
-        def slot(name: str) -> str:
-            values.append(known[name])
+        def bind(name: str) -> str:
+            values.append(by_name[name])
             return "?"
 
-        return filled(self._dialect.verbatim(sql).strip().rstrip(";"), slot), values
+        return fill_placeholders(self._dialect.escape_qmarks(sql).strip().rstrip(";"), bind), values
 
-    def failure(self, error: BrokerError) -> Failure | None:
-        """See `Table.failure`. The service's SQL and its triggers can raise any error for one row."""
-        refused = isinstance(error, StillPending | UnknownRefusal) or self.layout.blame(error)
-        return "refused" if refused else super().failure(error)
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        """Classify an error. The service's SQL and its triggers can raise any error for one row, which is a refusal."""
+        refused = isinstance(error, StillPending | UnknownRefusal) or self.layout.row_refusal(error)
+        return "refused" if refused else super().classify_error(error)
 
-    async def _copy(self, session: Session, one: Ending[TableRow]) -> None:
+    async def _copy_to_dead_letters(self, session: Session, update: RowUpdate[TableRow]) -> None:
         """Publish a dead letter with the whole row in a header."""
-        row = one.row
+        row = update.row
         layout = self.layout
-        where, values = layout.among([row.id])
-        (whole,) = await session.named(f"select * from {layout.sql} where {where}", values)
-        told = letter_headers(row, one.outcome, self._subscription.group, self._subscription.dead_letter)
+        where, values = layout.with_ids([row.id])
+        (full_row,) = await session.named_rows(f"select * from {layout.sql} where {where}", values)
+        headers = dead_letter_headers_of(row, update.outcome, self._subscription.group, self._subscription.dead_letter)
         letter = Outgoing(
             name=self._subscription.dead_letter or "",
             body=row.body or b"",
             message_id=_storable(row.message_id),
             key=row.key and _storable(row.key),
-            headers=told.merged({ROW: _copied(whole), ROW_OF: row.name.encode()}),
+            headers=headers.merged({ROW_HEADER: _row_to_json(full_row), ROW_ORIGIN_HEADER: row.name.encode()}),
             stored=True,
         )
         for error in filter(None, await self._queues.store(session, [letter])):
             raise BrokerRefused(f"a dead letter cannot be stored: {error}") from error
 
     async def next_due(self, since: float) -> float | None:
-        """See `Rows.next_due`."""
+        """Return the seconds until the next row is due, of those that were not due at the monotonic time `since`."""
         if (due := self.layout.roles.get("due")) is None:
             return None
         now = await self._database.read(lambda session: session.now())
-        claimed = now - int((time.monotonic() - since) * SECOND)
-        return await self._until_first(
-            f"{self.layout.wanted} and {due.compared('>')}", [*self.layout.values, due.stored(claimed)], claimed
+        claimed_at = now - int((time.monotonic() - since) * SECOND)
+        return await self._seconds_until_first_due(
+            f"{self.layout.claimable} and {due.compare_time('>')}",
+            [*self.layout.values, due.encode_time(claimed_at)],
+            claimed_at,
         )
 
 
-def _obstructed(row_id: RowId, key: str | None, why: str) -> Obstructed:
-    error = Obstructed(why)
-    error.rows = [Obstacle(row_id, key, why)]
+def _obstructed(row_id: RowId, key: str | None, reason: str) -> Obstructed:
+    error = Obstructed(reason)
+    error.rows = [UnclaimableRow(row_id, key, reason)]
     return error
 
 
-def _reason(one: Ending[TableRow]) -> str:
-    return _storable(one.outcome.reason) if isinstance(one.outcome, DeadLetter) else ""
+def _dead_letter_reason(update: RowUpdate[TableRow]) -> str:
+    return _storable(update.outcome.reason) if isinstance(update.outcome, DeadLetter) else ""
 
 
 def _storable(text: str) -> str:
     return text.encode("utf-8", "replace").decode().replace("\0", "?")
 
 
-def _copied(row: Mapping[str, object]) -> bytes:
+def _row_to_json(row: Mapping[str, object]) -> bytes:
     """Return a row as JSON without any loss. Bytes, and text that is not UTF-8, are ``{"base64": ..}``."""
 
-    def kept(value: object) -> object:
+    def encode_value(value: object) -> object:
         if isinstance(value, bytes) or (isinstance(value, str) and value.encode("utf-8", "replace").decode() != value):
             return {"base64": as_bytes(value)}
         if isinstance(value, timedelta):  # MySQL's time
@@ -489,17 +578,17 @@ def _copied(row: Mapping[str, object]) -> bytes:
             return f"{'-' * (value.days < 0)}{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}.{micro:06}"
         return value if isinstance(value, int | float | None) else str(value)
 
-    return msgspec.json.encode({name: kept(value) for name, value in row.items()})
+    return msgspec.json.encode({name: encode_value(value) for name, value in row.items()})
 
 
-class _Bytes(msgspec.Struct):
+class _Base64Value(msgspec.Struct):
     base64: bytes
 
 
 def row_from_json(raw: bytes) -> dict[str, Hashable]:
     """Return the row in the header of a dead letter. Raises `ValueError`."""
     try:
-        row = msgspec.json.decode(raw, type=dict[str, int | float | str | _Bytes | None])
+        row = msgspec.json.decode(raw, type=dict[str, int | float | str | _Base64Value | None])
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error
-    return {name: value.base64 if isinstance(value, _Bytes) else value for name, value in row.items()}
+    return {name: value.base64 if isinstance(value, _Base64Value) else value for name, value in row.items()}

@@ -1,8 +1,11 @@
-"""The reserved permits of a group: one row of ``streamfw_member`` for each process that has some, or waits for one.
+"""Stores the reserved permits of a group: one row of ``streamfw_member`` for each process that has or wants some.
 
-Processes of release 2c68d70f divide a limit evenly among these rows, and take only the permits that no row has. They
-count `permits` in parts of the limit (`PermitClaim.parts`), and note in `since` when they joined. Our rows have their
-exact count there, negated. So they also come first, and get what cannot be divided.
+A *permit* is the right to run one handler under a limit that all processes share.
+
+The columns are shaped by release 2c68d70f, which may run beside this one. Its processes divide a limit evenly among
+these rows, and take only the permits that no row has. They count the column ``permits`` in parts of the limit
+(`PermitClaim.parts`), and store in ``since`` when they joined. Our rows have their exact count in ``since``, negated.
+So they also come first, and get what cannot be divided.
 """
 
 from __future__ import annotations
@@ -14,59 +17,66 @@ from typing import Final
 from streamfw.brokerkit.leases.rows import new_token
 from streamfw.contracts.limits import PermitClaim, PermitGrant
 
-from .database import SECOND, Database, Record, Session
+from .database import SECOND, Database, ResultRow, Session
 from .schema import as_key
 
-_OTHERS: Final = "select token, permits, since, expires from streamfw_member where grp = ? and token <> ?"
-_REMOVE: Final = "delete from streamfw_member where grp = ? and token = ?"
+_SELECT_OTHERS: Final = "select token, permits, since, expires from streamfw_member where grp = ? and token <> ?"
+_DELETE_MEMBER: Final = "delete from streamfw_member where grp = ? and token = ?"
 
 
 class SqlPermits:
-    """See `StoredPermits`."""
+    """`StoredPermits` in plain SQL, for one process and group. `term` is the seconds that a reservation lasts."""
 
     def __init__(self, database: Database, name: str, group: str, term: float) -> None:
         self._database = database
         self.term = term
-        database.serve(term)
+        database.add_lease_term(term)
         self._group = f"{name}\0{group}"
-        self._keys = [as_key(self._group), new_token()]
+        self._row_key = [as_key(self._group), new_token()]  # the group, and this process's token
 
     async def check(self) -> None:
         """Raise `BrokerError` if the table cannot be read."""
-        await self._database.rows(_OTHERS, self._keys)
+        await self._database.rows(_SELECT_OTHERS, self._row_key)
 
     async def reserve(self, claim: PermitClaim) -> PermitGrant:
-        """See `StoredPermits.reserve`. It does not wait for a handler of this process that has locked the database."""
-        return await self._database.renew(partial(self._store, claim=claim), partial(self._look, claim=claim))
+        """Store this process's permits, and grant as many of the wanted ones as are free.
 
-    async def _look(self, session: Session, claim: PermitClaim) -> PermitGrant:
-        return _grant(claim, await session.rows(_OTHERS, self._keys), await session.now())
+        It does not wait for a handler of this process that has locked the database.
+        """
+        return await self._database.renew(partial(self._store, claim=claim), partial(self._preview, claim=claim))
+
+    async def _preview(self, session: Session, claim: PermitClaim) -> PermitGrant:
+        """Return what `_store` would grant, without writing."""
+        return _compute_grant(claim, await session.rows(_SELECT_OTHERS, self._row_key), await session.now())
 
     async def _store(self, session: Session, claim: PermitClaim) -> PermitGrant:
+        """Grant permits, write this process's row, and delete the rows that have expired."""
         dialect = self._database.dialect
-        await dialect.take_turn(session, self._group)
-        others = await session.rows(_OTHERS, self._keys)
+        await dialect.lock_name(session, self._group)
+        others = await session.rows(_SELECT_OTHERS, self._row_key)
         now = await session.now()
-        grant = _grant(claim, others, now)
-        ended = [[self._keys[0], token] for token, _, _, expires in others if expires <= now]
-        if (held := claim.used + grant.count) or claim.wanted:
-            parts = (held * claim.parts + claim.limit - 1) // claim.limit
-            expires = now + int((claim.lasts if held else claim.waits) * SECOND)
+        grant = _compute_grant(claim, others, now)
+        to_delete = [[self._row_key[0], token] for token, _, _, expires in others if expires <= now]
+        if (reserved := claim.used + grant.count) or claim.wanted:
+            parts = (reserved * claim.parts + claim.limit - 1) // claim.limit  # rounded up
+            expires = now + int((claim.lasts if reserved else claim.waits) * SECOND)
             sql = "insert into streamfw_member values (?, ?, ?, ?, ?) "
             sql += dialect.on_conflict(["grp", "token"], ["permits", "since", "expires"])
-            await session.many(sql, [(*self._keys, parts, -held, expires)])
+            await session.run_many(sql, [(*self._row_key, parts, -reserved, expires)])
         else:
-            ended.append(self._keys)
-        await session.many(_REMOVE, ended)
+            to_delete.append(self._row_key)
+        await session.run_many(_DELETE_MEMBER, to_delete)
         return grant
 
 
-def _grant(claim: PermitClaim, others: Sequence[Record], now: int) -> PermitGrant:
+def _compute_grant(claim: PermitClaim, others: Sequence[ResultRow], now: int) -> PermitGrant:
+    """Return the permits that a claim gets, given the rows of the other processes."""
     taken = 0
-    awaited = False
+    is_awaited = False
     for _, parts, since, expires in others:
         if expires > now:
+            # A row of this release has its count in `since`, negated. So 0 means a process that only waits.
             taken += -since if since <= 0 else parts * claim.limit // claim.parts
-            awaited = awaited or since == 0
+            is_awaited = is_awaited or since == 0
     free = claim.limit - claim.used - taken
-    return PermitGrant(max(0, min(claim.wanted, free)), taken > 0 and free <= claim.wanted, awaited)
+    return PermitGrant(max(0, min(claim.wanted, free)), taken > 0 and free <= claim.wanted, is_awaited)

@@ -1,21 +1,21 @@
-"""The reports of processes, in their table."""
+"""Stores the latest report of each running process, in the table ``streamfw_process``."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from streamfw.contracts.store.processes import FORGOTTEN, ProcessStore, StoredReport
+from streamfw.contracts.store.processes import REPORT_LIFETIME_SECONDS, ProcessStore, StoredReport
 
 from .database import SECOND, Database, Session
 
 
 class SqlProcesses(ProcessStore):
-    """The reports of an `SqlConnection`."""
+    """The part of `SqlConnection` that implements `ProcessStore`."""
 
     database: Database
 
     async def processes(self) -> Sequence[StoredReport]:
-        """See `ProcessStore.processes`."""
+        """Return the report of each process, with its age in seconds."""
 
         async def work(session: Session) -> Sequence[StoredReport]:
             rows = await session.rows("select id, ? - seen, report from streamfw_process", [await session.now()])
@@ -24,15 +24,18 @@ class SqlProcesses(ProcessStore):
         return await self.database.read(work)
 
     async def note_process(self, process: str, report: bytes | None) -> None:
-        """See `ProcessStore.note_process`."""
+        """Store the report of a process.
+
+        None removes it, together with all reports older than `REPORT_LIFETIME_SECONDS` seconds.
+        """
 
         async def work(session: Session) -> int:
             now = await session.now()
             if report is None:
                 sql = "delete from streamfw_process where id = ? or seen < ?"
-                return await session.run(sql, [process, now - FORGOTTEN * SECOND])
-            ending = self.database.dialect.on_conflict(["id"], ["seen", "report"])
-            sql = f"insert into streamfw_process (id, seen, report) values (?, ?, ?) {ending}"
+                return await session.run(sql, [process, now - REPORT_LIFETIME_SECONDS * SECOND])
+            upsert = self.database.dialect.on_conflict(["id"], ["seen", "report"])
+            sql = f"insert into streamfw_process (id, seen, report) values (?, ?, ?) {upsert}"
             return await session.run(sql, [process, now, report])
 
         await self.database.write(work)

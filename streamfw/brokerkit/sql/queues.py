@@ -1,4 +1,9 @@
-"""Groups, and publishing into the standard table. The async functions are work; see `database`."""
+"""Registers groups, and publishes into the standard table. Functions with a `session` run inside a transaction.
+
+``streamfw_consumer`` has one row per group of a queue. Its id is called a *consumer*. A message gets one row in
+``streamfw_message`` for each group. A queue without groups has the *empty group*, which *keeps* its messages for the
+first real one.
+"""
 
 from __future__ import annotations
 
@@ -12,53 +17,60 @@ from streamfw.brokerkit.leases.rows import new_token
 from streamfw.errors import PublishError, Rejected, TooLarge, Unroutable
 from streamfw.message import Outgoing
 
-from .database import SECOND, Dialect, Session, Work, chunks, slots
-from .inserts import Inserts
-from .layout import CONTENT
+from .database import SECOND, Dialect, Session, Work, chunks, qmarks
+from .inserts import OwnInserts
+from .layout import CONTENT_COLUMNS
 from .unique import UniqueKeys
 
-_Write: TypeAlias = Callable[[Work[Mapping[str, int]]], Awaitable[Mapping[str, int]]]
-_COLUMNS: Final = ("consumer", "due", "priority", "created", "copies", *CONTENT)
-_INTO: Final = f"insert into streamfw_message ({', '.join(_COLUMNS)})"
+_WriteGroups: TypeAlias = Callable[[Work[Mapping[str, int]]], Awaitable[Mapping[str, int]]]
+_COLUMNS: Final = ("consumer", "due", "priority", "created", "copies", *CONTENT_COLUMNS)
+_INSERT_INTO: Final = f"insert into streamfw_message ({', '.join(_COLUMNS)})"
 
 
-def _copying(**changed: str) -> str:
+def _copy_sql(**changed: str) -> str:
     """Return an insert of copies, without its condition. `changed`: expressions for the columns that differ."""
-    return f"{_INTO} select {', '.join([changed.get(column, column) for column in _COLUMNS])} from streamfw_message"
+    return (
+        f"{_INSERT_INTO} select {', '.join([changed.get(column, column) for column in _COLUMNS])} from streamfw_message"
+    )
 
 
-_INSERT: Final = f"{_INTO} values ({', '.join(['?'] * len(_COLUMNS))})"
-_COPY_KEPT: Final = _copying(consumer="?", copies="coalesce(copies, id)") + " where id in ({}) order by id"
-_COPY: Final = _copying(consumer="?", due="null", created="coalesce(?, created)", copies="?", headers="?")
-_ABANDONED: Final = 3600 * SECOND  # until the reply inbox of a killed process is removed
+_INSERT: Final = f"{_INSERT_INTO} values ({', '.join(['?'] * len(_COLUMNS))})"
+_COPY_KEPT: Final = _copy_sql(consumer="?", copies="coalesce(copies, id)") + " where id in ({}) order by id"
+_COPY: Final = _copy_sql(consumer="?", due="null", created="coalesce(?, created)", copies="?", headers="?")
+_ABANDONED_AFTER: Final = 3600 * SECOND  # until the reply inbox of a killed process is removed
 
 
-class Queues:
-    """The queues of one database. `max_body`: bytes. `on_stored` gets the names of committed messages.
+class StandardTable:
+    """The queues in the standard table of one database.
 
-    A back end that has routes to tables of the service sets `inserts`.
+    `max_body` is in bytes. `on_stored` gets the names of committed messages. A back end that has routes to tables of
+    the service sets `inserts`.
     """
 
-    inserts: Inserts | None = None
-    _create_apart: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
+    inserts: OwnInserts | None = None
+    # Creates a queue outside of the caller's transaction.
+    _create_committed: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
 
     def __init__(self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None]) -> None:
         self.dialect = dialect
         self.max_body = max_body
         self.on_stored = on_stored
 
-    def in_long_transaction(self, write: _Write) -> Self:
-        """Return queues that let `write` commit a new queue at once, or other publishers would wait for its row."""
+    def in_long_transaction(self, write: _WriteGroups) -> Self:
+        """Return a copy for a long transaction, which commits a new queue at once through `write`.
+
+        Otherwise other publishers would wait for the row of that queue.
+        """
         queues = copy.copy(self)
-        queues._create_apart = lambda name: write(partial(self.groups, name=name))
+        queues._create_committed = lambda name: write(partial(self.groups, name=name))
         return queues
 
     def name_mistake(self, name: str) -> str:
         """Return why this cannot be the name of a queue or group, or an empty string."""
         mistake = text_mistake(name)
-        longest = self.dialect.longest_name
-        if not mistake and longest is not None and len(name.encode()) > longest:
-            return f"the name {name[:60]!r} has more than {longest} bytes"
+        max_bytes = self.dialect.max_name_bytes
+        if not mistake and max_bytes is not None and len(name.encode()) > max_bytes:
+            return f"the name {name[:60]!r} has more than {max_bytes} bytes"
         return mistake
 
     async def groups(self, session: Session, name: str, create: bool = True) -> Mapping[str, int]:
@@ -66,41 +78,44 @@ class Queues:
         sql = "select grp, id from streamfw_consumer where queue = ?"
         rows = await session.rows(sql, [name])
         if not rows and create:
-            if self._create_apart is not None:
-                return await self._create_apart(name)
+            if self._create_committed is not None:
+                return await self._create_committed(name)
             insert = "insert into streamfw_consumer (queue, grp, founder) values (?, '', 1)"
             await session.run(f"{insert} {self.dialect.on_conflict(['queue', 'founder'])}", [name])
-            rows = await session.rows(f"{sql} {self.dialect.latest}", [name])
+            rows = await session.rows(f"{sql} {self.dialect.read_latest}", [name])
         return {row[0]: row[1] for row in rows}
 
     async def register(self, session: Session, name: str, group: str) -> int:
-        """Register a group, and return its id. The first one takes over what was kept."""
-        await self.dialect.take_turn(session, name)
+        """Register a group, and return its id. The first one takes over the kept messages."""
+        await self.dialect.lock_name(session, name)
         groups = await self.groups(session, name)
         now = await session.now()
-        if (known := groups.get(group, groups.get(""))) is not None:
-            await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, known])
-            return known
+        if (consumer := groups.get(group, groups.get(""))) is not None:
+            await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, consumer])
+            return consumer
         await session.run("insert into streamfw_consumer (queue, grp, seen) values (?, ?, ?)", [name, group, now])
         return (await self.groups(session, name))[group]
 
     async def register_all(self, session: Session, name: str, groups: Sequence[str]) -> None:
-        """Register groups together. If they are the first ones, each gets what was kept."""
-        await self.dialect.take_turn(session, name)
+        """Register groups together. If they are the first ones, each gets the kept messages."""
+        await self.dialect.lock_name(session, name)
         kept = (await self.groups(session, name)).get("")
         consumers = [await self.register(session, name, group) for group in groups]
         if kept is None:
             return
         rows = await session.rows("select id from streamfw_message where consumer = ? order by id", [kept])
-        for some in chunks([row[0] for row in rows]):
+        for chunk in chunks([row[0] for row in rows]):
             for consumer in consumers[1:]:
-                await session.run(_COPY_KEPT.format(slots(some)), [consumer, *some])
+                await session.run(_COPY_KEPT.format(qmarks(chunk)), [consumer, *chunk])
         if rows and consumers[1:]:
-            await UniqueKeys(session, self.dialect, name).note_copies(consumers[1:])
+            await UniqueKeys(session, self.dialect, name).record_copies(consumers[1:])
 
     async def withdraw(self, session: Session, name: str, group: str) -> int:
-        """See `Administration.withdraw`."""
-        await self.dialect.take_turn(session, name)
+        """Remove a group with its messages, and return their number.
+
+        The last group of a queue becomes the empty group again, unless the queue is a reply inbox.
+        """
+        await self.dialect.lock_name(session, name)
         groups = await self.groups(session, name, create=False)
         if group not in groups:
             return 0
@@ -110,77 +125,87 @@ class Queues:
             await session.run("delete from streamfw_consumer where id = ?", [groups[group]])
         return await session.run("delete from streamfw_message where consumer = ?", [groups[group]])
 
-    async def note_readers(self, session: Session, consumers: Sequence[int]) -> None:
-        """Note that these groups are being read, and remove abandoned reply inboxes."""
+    async def record_readers(self, session: Session, consumers: Sequence[int]) -> None:
+        """Store that these groups are being read, and remove abandoned reply inboxes."""
         now = await session.now()
-        await session.many("update streamfw_consumer set seen = ? where id = ?", [(now, one) for one in consumers])
+        await session.run_many(
+            "update streamfw_consumer set seen = ? where id = ?", [(now, consumer) for consumer in consumers]
+        )
         sql = "select queue, grp from streamfw_consumer where seen < ? and substr(queue, 1, ?) = ?"
-        for name, group in await session.rows(sql, [now - _ABANDONED, len(REPLY_PREFIX), REPLY_PREFIX]):
+        for name, group in await session.rows(sql, [now - _ABANDONED_AFTER, len(REPLY_PREFIX), REPLY_PREFIX]):
             await self.withdraw(session, name, group)
 
     def refusal(self, message: Outgoing) -> PublishError | None:
         """Return an error if the table cannot store a message."""
         if len(message.body) > self.max_body and not message.stored:
-            why = f"its body of {len(message.body)} bytes is larger than max_body={self.max_body}"
-            return TooLarge(why, name=message.name, message_id=message.message_id)
-        why = self.name_mistake(message.name) or text_mistake(message.message_id + (message.key or ""))
+            reason = f"its body of {len(message.body)} bytes is larger than max_body={self.max_body}"
+            return TooLarge(reason, name=message.name, message_id=message.message_id)
+        reason = self.name_mistake(message.name) or text_mistake(message.message_id + (message.key or ""))
         if message.headers.pairs:
-            why = why or text_mistake("".join([name for name, _ in message.headers.pairs]).replace("\0", ""))
+            reason = reason or text_mistake("".join([name for name, _ in message.headers.pairs]).replace("\0", ""))
         if not -(2**31) <= message.priority < 2**31:
-            why = f"priority={message.priority} is not between -2**31 and 2**31"
+            reason = f"priority={message.priority} is not between -2**31 and 2**31"
         if not 0 <= message.delay < 10**9:
-            why = f"delay={message.delay!r} is not a number of seconds from now"
-        return Rejected(why, name=message.name, message_id=message.message_id) if why else None
+            reason = f"delay={message.delay!r} is not a number of seconds from now"
+        return Rejected(reason, name=message.name, message_id=message.message_id) if reason else None
 
     async def store(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        """Store messages where their routes lead. Return one answer per message."""
+        """Store messages where their routes lead. Return an error or None for each."""
         if self.inserts is None or not self.inserts.routes:
-            return await self._store(session, messages)
+            return await self._store_standard(session, messages)
         own = partial(self.inserts.store, session, self.refusal)
-        return await self.inserts.routes.divided(messages, partial(self._store, session), own)
+        return await self.inserts.routes.divided(messages, partial(self._store_standard, session), own)
 
-    async def _store(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        """Insert a row for each message and group."""
-        answers: list[PublishError | None] = []
-        known: dict[str, Mapping[str, int]] = {}
+    async def _store_standard(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Insert a row for each message and group. Return an error or None for each message."""
+        results: list[PublishError | None] = []
+        groups_by_name: dict[str, Mapping[str, int]] = {}
         rows: list[Sequence[object]] = []
         now = await session.now()
-        for one in messages:
-            if (error := self.refusal(one)) is None:
-                groups = known.get(one.name) or await self.groups(session, one.name, one.kept)
-                known[one.name] = groups
-                if one.kept or any(groups):
-                    due = now + int(one.delay * SECOND) + 1 if one.delay else None
-                    content = one.message_id, one.key, self.dialect.stored_headers(one), one.body
-                    copies = copies_of(groups)
-                    new = [(consumer, due, one.priority, now, copies, *content) for consumer in groups.values()]
-                    if one.unique is None:
-                        rows += new
+        for message in messages:
+            if (error := self.refusal(message)) is None:
+                groups = groups_by_name.get(message.name) or await self.groups(session, message.name, message.kept)
+                groups_by_name[message.name] = groups
+                if message.kept or any(groups):
+                    due = now + int(message.delay * SECOND) + 1 if message.delay else None
+                    content = message.message_id, message.key, self.dialect.stored_headers(message), message.body
+                    copies = new_copies_id(groups)
+                    new_rows = [
+                        (consumer, due, message.priority, now, copies, *content) for consumer in groups.values()
+                    ]
+                    if message.unique is None:
+                        rows += new_rows
                     else:
-                        await session.many(_INSERT, rows)
+                        await session.run_many(_INSERT, rows)  # first, to keep the order of the messages
                         rows = []
-                        keys = UniqueKeys(session, self.dialect, one.name)
-                        await keys.request(one, one.unique, content, now, partial(session.many, _INSERT, new))
+                        keys = UniqueKeys(session, self.dialect, message.name)
+                        await keys.request(
+                            message, message.unique, content, now, partial(session.run_many, _INSERT, new_rows)
+                        )
                 else:
-                    error = Unroutable("nobody has subscribed to it", name=one.name, message_id=one.message_id)
-            answers.append(error)
-        await session.many(_INSERT, rows)
-        return answers
+                    error = Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
+            results.append(error)
+        await session.run_many(_INSERT, rows)
+        return results
 
     async def copy(
-        self, session: Session, groups: Mapping[str, int], rows: Sequence[tuple[object, object]], anew: bool = True
+        self,
+        session: Session,
+        groups: Mapping[str, int],
+        rows: Sequence[tuple[object, object]],
+        new_timestamp: bool = True,
     ) -> None:
-        """Copy messages to `groups`. `rows`: their ids and new encoded headers. `anew`: with a new timestamp."""
-        now = await session.now() if anew else None
+        """Copy messages to `groups`. `rows` has their ids and their new encoded headers."""
+        now = await session.now() if new_timestamp else None
         values = []
         for row_id, headers in rows:
-            copies = copies_of(groups)
+            copies = new_copies_id(groups)
             values += [(consumer, now, copies, headers, row_id) for consumer in groups.values()]
-        await session.many(f"{_COPY} where id = ?", values)
+        await session.run_many(f"{_COPY} where id = ?", values)
 
 
-def copies_of(groups: Mapping[str, int]) -> int | None:
-    """Return a value for the column `copies`. It is negative, so that it is no id."""
+def new_copies_id(groups: Mapping[str, int]) -> int | None:
+    """Return a value for the column ``copies``, which joins the rows of one message. It is negative, so it is no id."""
     return -new_token() if len(groups) > 1 else None
 
 

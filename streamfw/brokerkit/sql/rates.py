@@ -1,4 +1,7 @@
-"""The rates of limits, in their table. `uses` has pairs of a count and the time until which it counts."""
+"""Stores the use of rate limits that processes share, in the table ``streamfw_rate``.
+
+Each process has one row per limit. Its column ``uses`` has pairs of a count and the time until which it counts.
+"""
 
 from __future__ import annotations
 
@@ -6,41 +9,47 @@ from collections.abc import Sequence
 
 import msgspec
 
-from streamfw.brokerkit.leases.term import PERMITS_LEASE, term_of
+from streamfw.brokerkit.leases.term import PERMIT_LEASE_SECONDS, term_of
 from streamfw.contracts.limits import RateClaim, RateGrant
 
 from .database import SECOND, Database, Session
 from .schema import as_key
 
-_USES = msgspec.json.Decoder(list[tuple[int, int]])
+_USES_DECODER = msgspec.json.Decoder(list[tuple[int, int]])
 
 
 class SqlRates:
-    """See `Rates`."""
+    """`Rates` in plain SQL."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
         self._dialect = database.dialect
-        database.serve(term_of(PERMITS_LEASE))
+        database.add_lease_term(term_of(PERMIT_LEASE_SECONDS))
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
-        """See `Rates.reserve`."""
+        """Store a process's uses, and grant each claim what the other processes have left.
+
+        It also deletes expired rows.
+        """
 
         async def work(session: Session) -> list[RateGrant]:
-            await self._dialect.take_turn(session, scope)
+            await self._dialect.lock_name(session, scope)
             now = await session.now()
             grants = [await self._grant(session, as_key(member), claim, now) for claim in claims]
             sql = f"select name, member_id from streamfw_rate where expires < ? limit ? {self._dialect.skip_locked}"
-            old = await session.rows(sql, [now, 100 + len(claims)])
-            await session.many("delete from streamfw_rate where name = ? and member_id = ?", old)
+            expired = await session.rows(sql, [now, 100 + len(claims)])
+            await session.run_many("delete from streamfw_rate where name = ? and member_id = ?", expired)
             return grants
 
         return await self._database.reserve(work)
 
     async def _grant(self, session: Session, member: bytes, claim: RateClaim, now: int) -> RateGrant:
+        """Return the grant for one claim, with the seconds until the first use of another process ends, and
+        store it.
+        """
         keys = [as_key(claim.name), member]
         rows = await session.rows("select uses from streamfw_rate where name = ? and member_id <> ?", keys)
-        others = [(count, until) for (raw,) in rows for count, until in _USES.decode(raw) if until > now]
+        others = [(count, until) for (raw,) in rows for count, until in _USES_DECODER.decode(raw) if until > now]
         granted = max(0, min(claim.wanted, claim.room - sum(count for count, _ in others)))
         pairs = [*zip(claim.counts, claim.seconds, strict=True), (granted, claim.lasts)]
         uses = [(count, now + int(seconds * SECOND)) for count, seconds in pairs if count]

@@ -11,7 +11,10 @@ from typing import Final
 from streamfw.brokerkit.own_tables.options import QueueTable
 
 FORMAT: Final = 1
-"""``streamfw_format`` has it, with the oldest format whose programs can use the tables. Additions leave it as it is."""
+"""The version of the tables' format. Additions leave it as it is.
+
+The table ``streamfw_format`` stores it, together with the oldest format whose programs can use the tables.
+"""
 MESSAGES: Final = QueueTable(
     "streamfw_message",
     id="id",
@@ -31,6 +34,6 @@ MESSAGES: Final = QueueTable(
 
 
 def as_key(text: str) -> bytes:
-    """Return any text for a binary column in an index, which takes at most 255 bytes."""
+    """Encode any text for an indexed binary column, which takes at most 255 bytes. A long text ends with its digest."""
     raw = text.encode("utf-8", "surrogatepass")
     return raw if len(raw) <= 200 else raw[:200] + hashlib.sha256(raw).digest()

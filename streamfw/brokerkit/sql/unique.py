@@ -1,12 +1,14 @@
-"""Unique messages in the standard table, and changes of waiting ones. The async functions are work; see `database`.
+"""Unique messages in the standard table, and changes of waiting ones. Functions with a `session` run in a transaction.
 
-Theory of operation
-    The row of a key lists the rows of its message, one per group. So the table of messages needs no index for it.
-    A request locks the key's row, and then the listed rows that still wait. Claims pass over those until the commit,
-    so a row that stands for a request sees the changes of its transaction.
+A *request* is a publish with a unique key. It adds no message if one with that key still waits, or if the key's
+*window*, a time after the last message, is still open.
 
-    A request inserts its own rows first, and removes those that it does not need. Under ``repeatable read``, locking a
-    row that is gone locks its gap. Without a later row, that gap would be the place of all new messages.
+The row of a key in ``streamfw_unique`` lists the rows of its message, one per group. So the table of messages needs no
+index for it. A request locks the key's row, and then the listed rows that still wait. Claims skip those until the
+commit, so a row that stands for a request sees the changes of its transaction.
+
+A request inserts its own rows first, and removes those that it does not need. Under ``repeatable read``, locking a row
+that is gone locks its gap. Without a later row, that gap would be the place of all new messages.
 """
 
 from __future__ import annotations
@@ -27,18 +29,21 @@ from streamfw.errors import BrokerRefused
 from streamfw.message import Outgoing, Unique
 from streamfw.util.clock import wall_time
 
-from .database import SECOND, Database, Dialect, Record, Session, chunks, slots
-from .layout import CONTENT, delete_messages
+from .database import SECOND, Database, Dialect, ResultRow, Session, chunks, qmarks
+from .layout import CONTENT_COLUMNS, delete_messages
 from .schema import as_key
 
-_LISTED = msgspec.json.Decoder(dict[int, str])  # row ids, with message ids because ``truncate`` may reset the former
-_LOOK: Final = 2000  # rows behind a replaced one that are searched for its key
-_PAGE: Final = 500
-_AGAIN: Final = "created = created + 1"  # so the late success of an earlier delivery does not end the new request
-_SET_CONTENT: Final = ", ".join([f"{column} = ?" for column in CONTENT])
+# The column ``listed`` maps row ids to message ids, because ``truncate`` may reset the former.
+_LISTED_DECODER = msgspec.json.Decoder(dict[int, str])
+_MAX_SCANNED_ROWS: Final = 2000  # behind a replaced row, in search of its key
+_SWEEP_PAGE_ROWS: Final = 500
+_NEW_VERSION: Final = "created = created + 1"  # so the late success of an earlier delivery does not end the new request
+_SET_CONTENT: Final = ", ".join([f"{column} = ?" for column in CONTENT_COLUMNS])
 
 
-class _Row(NamedTuple):
+class _MessageRow(NamedTuple):
+    """A row of the standard table, as `_COLUMNS` selects it."""
+
     id: int
     message_id: str
     consumer: int
@@ -64,11 +69,11 @@ class UniqueKeys:
         self._dialect = dialect
         self._name = name
         self._prefix = hashlib.sha256(as_key(name)).digest()[:16]
-        self._all = [self._prefix, self._prefix + b"\xff"]  # no UTF-8 begins with that byte
+        self._id_range = [self._prefix, self._prefix + b"\xff"]  # of this queue's keys; no UTF-8 begins with that byte
 
     async def probe(self, key: str) -> None:
         """Fail as ``locked`` instead of waiting, if another transaction has this key. For several writers."""
-        sql = f"select 1 from streamfw_unique where id = ? {self._dialect.lock} nowait"
+        sql = f"select 1 from streamfw_unique where id = ? {self._dialect.for_update} nowait"
         await self._session.rows(sql, [self._prefix + as_key(key)])
 
     async def request(
@@ -85,160 +90,183 @@ class UniqueKeys:
         dialect = self._dialect
         key = self._prefix + as_key(unique.key)
         sql = f"insert into streamfw_unique values (?, ?, ?, ?) {dialect.on_conflict(['id'])}"
-        await session.many(sql, [(key, "", b"{}", 0)])
-        sql = f"select message_id, listed, expires from streamfw_unique where id = ? {dialect.lock}"
-        ((known, raw, expires),) = await session.rows(sql, [key])
-        ((last,),) = await session.rows("select coalesce(max(id), 0) from streamfw_message")
+        await session.run_many(sql, [(key, "", b"{}", 0)])
+        sql = f"select message_id, listed, expires from streamfw_unique where id = ? {dialect.for_update}"
+        ((last_message_id, raw_listed, expires),) = await session.rows(sql, [key])
+        ((last_row_id,),) = await session.rows("select coalesce(max(id), 0) from streamfw_message")
         await insert()
         sql = "select consumer, id from streamfw_message where id > ? and created = ? and message_id = ?"
-        fresh = {row[0]: row[1] for row in await session.rows(sql, [last, now, message.message_id])}
-        seen = await self._rows(listed := _LISTED.decode(raw))
-        # A lock on a claimed row would hold up its settlement.
-        free = await self._rows(_without(listed, [row for row in seen if row.token is not None]), dialect.skip_locked)
+        # By group.
+        new_ids = {row[0]: row[1] for row in await session.rows(sql, [last_row_id, now, message.message_id])}
+        stored = await self._read_listed(listed := _LISTED_DECODER.decode(raw_listed))
+        # A lock on a claimed row would delay its settlement.
+        locked = await self._read_listed(
+            _without(listed, [row for row in stored if row.token is not None]), dialect.skip_locked
+        )
         replaces = unique.if_waiting == "replace"
-        waiting = [row for row in free if row.token is None and (replaces or not row.deliveries)]
+        waiting = [row for row in locked if row.token is None and (replaces or not row.deliveries)]
         expired = [row for row in waiting if not replaces and _has_expired(row)]
         waiting = [row for row in waiting if row not in expired]
-        served = fresh.keys() & {row.consumer for row in waiting}
-        listed = {row.id: row.message_id for row in (*seen, *free) if row not in expired}
-        in_window = expires > await session.now() and {row.consumer for row in expired} != fresh.keys()
-        unique.placed = placement(unique, message.message_id, known, bool(waiting), served == fresh.keys(), in_window)
+        served_groups = new_ids.keys() & {row.consumer for row in waiting}  # they have a waiting message already
+        listed = {row.id: row.message_id for row in (*stored, *locked) if row not in expired}
+        in_window = expires > await session.now() and {row.consumer for row in expired} != new_ids.keys()
+        unique.placed = placement(
+            unique, message.message_id, last_message_id, bool(waiting), served_groups == new_ids.keys(), in_window
+        )
         if unique.placed.how == "replaced":
             unique.replaced = tuple({row.message_id for row in waiting})
             listed = _without(listed, waiting)
-            doubles = [await self._replace(row, fresh, message, content) for row in waiting]
+            surplus_ids = [await self._replace(row, new_ids, message, content) for row in waiting]
         else:
-            doubles = [fresh.pop(consumer) for consumer in (list(fresh) if in_window else served)]
-            await session.many(f"update streamfw_message set {_AGAIN} where id = ?", [[row.id] for row in waiting])
-        await delete_messages(session, dialect, doubles)
-        if fresh:
-            listed |= dict.fromkeys(fresh.values(), message.message_id)
+            surplus_ids = [new_ids.pop(consumer) for consumer in (list(new_ids) if in_window else served_groups)]
+            await session.run_many(
+                f"update streamfw_message set {_NEW_VERSION} where id = ?", [[row.id] for row in waiting]
+            )
+        await delete_messages(session, dialect, surplus_ids)
+        if new_ids:
+            listed |= dict.fromkeys(new_ids.values(), message.message_id)
             expires = await session.now() + int(unique.window * SECOND) if unique.window else 0
             sql = "update streamfw_unique set message_id = ?, listed = ?, expires = ? where id = ?"
-            await session.many(sql, [(message.message_id, msgspec.json.encode(listed), expires, key)])
+            await session.run_many(sql, [(message.message_id, msgspec.json.encode(listed), expires, key)])
 
-    async def _rows(self, listed: Mapping[int, str], lock: str = "") -> list[_Row]:
+    async def _read_listed(self, listed: Mapping[int, str], lock: str = "") -> list[_MessageRow]:
+        """Return those of the listed rows that still belong to their messages."""
         table = self._dialect.indexed("streamfw_message")
-        rows = list[Record]()
-        for some in chunks(list(listed)):
-            rows += await self._session.rows(f"select {_COLUMNS} from {table} where id in ({slots(some)}) {lock}", some)
-        return [row for row in map(_Row._make, rows) if row.message_id == listed[row.id]]
+        rows = list[ResultRow]()
+        for chunk in chunks(list(listed)):
+            rows += await self._session.rows(
+                f"select {_COLUMNS} from {table} where id in ({qmarks(chunk)}) {lock}", chunk
+            )
+        return [row for row in map(_MessageRow._make, rows) if row.message_id == listed[row.id]]
 
-    async def _replace(self, old: _Row, fresh: dict[int, int], message: Outgoing, content: Sequence[object]) -> int:
+    async def _replace(
+        self, old_row: _MessageRow, new_ids: dict[int, int], message: Outgoing, content: Sequence[object]
+    ) -> int:
         """Put a message in the place of the old row, so that frequent replacing does not keep it at the end of a
         backlog. It stays at the end if it might overtake another message of its key. Return the row to delete."""
-        new = fresh.get(old.consumer)
-        delayed = message.delay or old.due or (old.leased_until or 0) > 0
-        if new is None or delayed or (old.key, old.priority) != (message.key, message.priority):
-            return old.id
-        if old.key is not None:
+        new_id = new_ids.get(old_row.consumer)
+        delayed = message.delay or old_row.due or (old_row.leased_until or 0) > 0
+        if new_id is None or delayed or (old_row.key, old_row.priority) != (message.key, message.priority):
+            return old_row.id
+        if old_row.key is not None:
             sql = f"select message_key from {self._dialect.indexed('streamfw_message', 'streamfw_message_next')} "
             sql += "where consumer = ? and due is null and priority = ? and id > ? and id < ? limit ?"
-            behind = await self._session.rows(sql, [old.consumer, old.priority, old.id, new, _LOOK])
-            if len(behind) == _LOOK or any(row[0] == old.key for row in behind):
-                return old.id
-        now = await self._session.now()  # its age starts anew; `created` has to change in any case, as with `_AGAIN`
+            behind = await self._session.rows(
+                sql, [old_row.consumer, old_row.priority, old_row.id, new_id, _MAX_SCANNED_ROWS]
+            )
+            if len(behind) == _MAX_SCANNED_ROWS or any(row[0] == old_row.key for row in behind):
+                return old_row.id
+        # Its age starts anew; `created` has to change in any case, as with `_NEW_VERSION`.
+        now = await self._session.now()
         sql = "update streamfw_message set created = case when created < ? then ? else created + 1 end, "
         sql += f"attempts = 0, recovered = 0, {_SET_CONTENT} where id = ?"
-        await self._session.many(sql, [(now, now, *content, old.id)])
-        fresh[old.consumer] = old.id
-        return new
+        await self._session.run_many(sql, [(now, now, *content, old_row.id)])
+        new_ids[old_row.consumer] = old_row.id
+        return new_id
 
-    async def note_copies(self, consumers: Sequence[int]) -> None:
+    async def record_copies(self, consumers: Sequence[int]) -> None:
         """List the copies that these new groups have got of the kept messages."""
-        keys: Sequence[Record] = ()
+        keys: Sequence[ResultRow] = ()
         with suppress(BrokerRefused):  # the table may wait for a migration
-            sql = f"select id, listed from streamfw_unique where id >= ? and id < ? {self._dialect.lock}"
-            keys = await self._session.rows(sql, self._all)
+            sql = f"select id, listed from streamfw_unique where id >= ? and id < ? {self._dialect.for_update}"
+            keys = await self._session.rows(sql, self._id_range)
         if not keys:
             return
         copies = defaultdict[int, dict[int, str]](dict)
-        sql = f"select copies, id, message_id from streamfw_message where consumer in ({slots(consumers)})"
+        sql = f"select copies, id, message_id from streamfw_message where consumer in ({qmarks(consumers)})"
         for original, row_id, message_id in await self._session.rows(sql, consumers):
             copies[original][row_id] = message_id
         for key, raw in keys:
-            listed = _LISTED.decode(raw)
-            if more := {row_id: text for original in listed for row_id, text in copies[original].items()}:
+            listed = _LISTED_DECODER.decode(raw)
+            if new_entries := {row_id: copy_id for original in listed for row_id, copy_id in copies[original].items()}:
                 sql = "update streamfw_unique set listed = ? where id = ?"
-                await self._session.many(sql, [(msgspec.json.encode(listed | more), key)])
+                await self._session.run_many(sql, [(msgspec.json.encode(listed | new_entries), key)])
 
-    async def _waiting(self, message_id: str | None, key: str | None) -> list[_Row]:
+    async def _lock_waiting(self, message_id: str | None, key: str | None) -> list[_MessageRow]:
         """Lock and return the rows of a message that no subscriber has."""
         if key is not None:
             sql = "select listed from streamfw_unique where id = ?"
-            found = await self._session.rows(sql, [self._prefix + as_key(key)])
-            listed = _LISTED.decode(found[0][0]) if found else {}
+            records = await self._session.rows(sql, [self._prefix + as_key(key)])
+            listed = _LISTED_DECODER.decode(records[0][0]) if records else {}
         else:
             sql = "select m.id, m.message_id from streamfw_consumer c join streamfw_message m on m.consumer = c.id "
-            found = await self._session.rows(sql + "where queue = ? and message_id = ?", [self._name, message_id])
-            listed = {row[0]: row[1] for row in found}
-        rows = await self._rows(listed, self._dialect.skip_locked)
+            records = await self._session.rows(sql + "where queue = ? and message_id = ?", [self._name, message_id])
+            listed = {row[0]: row[1] for row in records}
+        rows = await self._read_listed(listed, self._dialect.skip_locked)
         now = await self._session.now()
         return [row for row in rows if row.token is None or (row.leased_until or 0) <= now]
 
     async def cancel(self, message_id: str | None, key: str | None) -> bool:
-        """See `UniqueMessages.cancel`. It also ends the window, unless a request has the key."""
-        if not (rows := await self._waiting(message_id, key)):
+        """Delete the waiting rows of a message, by its id or its key. Return whether there were any.
+
+        It also ends the key's window, unless a request has locked the key.
+        """
+        if not (rows := await self._lock_waiting(message_id, key)):
             return False
         await delete_messages(self._session, self._dialect, [row.id for row in rows])
         where = "id >= ? and id < ? and message_id = ?"
-        values = [*self._all, message_id]
+        values = [*self._id_range, message_id]
         if key is not None:
             where = "id = ?"
             values = [self._prefix + as_key(key)]
         sql = f"select id from streamfw_unique where {where} and expires > 0 {self._dialect.skip_locked}"
         keys = await self._session.rows(sql, values)
-        await self._session.many("update streamfw_unique set expires = 0 where id = ?", keys)
+        await self._session.run_many("update streamfw_unique set expires = 0 where id = ?", keys)
         return True
 
     async def reschedule(self, message_id: str | None, key: str | None, delay: float) -> bool:
-        """See `UniqueMessages.reschedule`. The pause of an ordered retry goes on holding its key."""
-        rows = await self._waiting(message_id, key)
+        """Give the waiting rows of a message a new delay. Return whether there were any.
+
+        The delay of an ordered retry goes on holding its key.
+        """
+        rows = await self._lock_waiting(message_id, key)
         now = await self._session.now()
         due = now + int(delay * SECOND) + 1
         for row in rows:
-            # No mark stays beside `due`, because an earlier release would reschedule the mark instead.
+            # The new leased_until and due. No negated due time stays in leased_until beside `due`, because an earlier
+            # release would reschedule that instead.
             times: tuple[int | None, int | None] = None if row.token is None else row.leased_until, due
             if not delay:
                 times = -now, None  # see `standard_rows`
             elif row.token is None and (row.leased_until or 0) > 0:
                 times = due, None
             sql = "update streamfw_message set leased_until = ?, due = ?, headers = ? where id = ?"
-            await self._session.many(sql, [(*times, header_column.rescheduled(row.headers, delay), row.id)])
+            await self._session.run_many(sql, [(*times, header_column.with_delay(row.headers, delay), row.id)])
         return bool(rows)
 
 
-def _has_expired(row: _Row) -> bool:
-    return has_expired(header_column.readable(row.headers), wall_time())
+def _has_expired(row: _MessageRow) -> bool:
+    return has_expired(header_column.decode_or_empty(row.headers), wall_time())
 
 
-def _without(listed: Mapping[int, str], rows: Sequence[_Row]) -> dict[int, str]:
+def _without(listed: Mapping[int, str], rows: Sequence[_MessageRow]) -> dict[int, str]:
     return {row_id: listed[row_id] for row_id in listed.keys() - {row.id for row in rows}}
 
 
-async def sweep(database: Database, pages: int = sys.maxsize) -> None:
+async def sweep_keys(database: Database, pages: int = sys.maxsize) -> None:
     """Remove the keys whose messages are gone and whose window is over. Raises `BrokerError`."""
     select = f"select id, listed, expires from {database.dialect.indexed('streamfw_unique')}"
 
-    async def finished(session: Session, after: bytes) -> tuple[bytes, list[Record]]:
-        page = await session.rows(f"{select} where id > ? order by id limit ?", [after, _PAGE])
-        over = [row for row in page if row[2] < await session.now()]
-        stored = set[int]()
-        for some in chunks([row_id for row in over for row_id in _LISTED.decode(row[1])]):
-            sql = f"select id from streamfw_message where id in ({slots(some)})"
-            stored.update([row[0] for row in await session.rows(sql, some)])
-        last = page[-1][0] if len(page) == _PAGE else b""
-        return last, [row for row in over if stored.isdisjoint(_LISTED.decode(row[1]))]
+    async def find_finished(session: Session, after: bytes) -> tuple[bytes, list[ResultRow]]:
+        """Read one page of keys. Return where the next one starts (empty at the end), and the keys to remove."""
+        page = await session.rows(f"{select} where id > ? order by id limit ?", [after, _SWEEP_PAGE_ROWS])
+        window_over = [row for row in page if row[2] < await session.now()]
+        existing_ids = set[int]()
+        for chunk in chunks([row_id for row in window_over for row_id in _LISTED_DECODER.decode(row[1])]):
+            sql = f"select id from streamfw_message where id in ({qmarks(chunk)})"
+            existing_ids.update([row[0] for row in await session.rows(sql, chunk)])
+        last = page[-1][0] if len(page) == _SWEEP_PAGE_ROWS else b""
+        return last, [row for row in window_over if existing_ids.isdisjoint(_LISTED_DECODER.decode(row[1]))]
 
-    async def remove(session: Session, keys: Sequence[Record]) -> None:
-        sql = f"{select} where id in ({slots(keys)})"
+    async def remove(session: Session, keys: Sequence[ResultRow]) -> None:
+        sql = f"{select} where id in ({qmarks(keys)})"
         locked = await session.rows(f"{sql} {database.dialect.skip_locked}", [row[0] for row in keys])
         unchanged = set(map(tuple, locked)) & set(map(tuple, keys))
-        await session.many("delete from streamfw_unique where id = ?", [row[:1] for row in unchanged])
+        await session.run_many("delete from streamfw_unique where id = ?", [row[:1] for row in unchanged])
 
     after = b""
     for _ in range(pages):
-        after, keys = await database.read(partial(finished, after=after))
+        after, keys = await database.read(partial(find_finished, after=after))
         if keys:
             await database.write(partial(remove, keys=keys))
         if not after:

@@ -1,4 +1,7 @@
-"""Ends the windows of unique keys whose messages an operator removes."""
+"""Ends the windows of unique keys whose messages an operator removes.
+
+A *window* is the time after a unique message in which further ones with its key are dropped.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from functools import partial
 
 from streamfw.errors import BrokerRefused
 
-from .database import Database, Dialect, Record, Session, chunks, slots
+from .database import Database, Dialect, ResultRow, Session, chunks, qmarks
 from .unique import UniqueKeys
 
 
@@ -17,28 +20,32 @@ class UniqueWindows:
     def __init__(self, dialect: Dialect, name: str) -> None:
         self._dialect = dialect
         self._name = name
-        self._keys: dict[str, bytes] = {}  # by message id
+        self._key_by_message: dict[str, bytes] = {}
 
     async def read(self, database: Database) -> Collection[str]:
         """Read the windows, and return the ids of their messages. Raises `BrokerError`."""
 
-        async def work(session: Session) -> Sequence[Record]:
+        async def work(session: Session) -> Sequence[ResultRow]:
             sql = "select message_id, id from streamfw_unique where id >= ? and id < ? and expires > ?"
-            return await session.rows(sql, [*UniqueKeys(session, self._dialect, self._name)._all, await session.now()])
+            return await session.rows(
+                sql, [*UniqueKeys(session, self._dialect, self._name)._id_range, await session.now()]
+            )
 
         try:
-            self._keys = {row[0]: row[1] for row in await database.read(work)}
+            self._key_by_message = {row[0]: row[1] for row in await database.read(work)}
         except BrokerRefused as error:  # the table may wait for a migration
             if error.of_rights or error.transient:
                 raise
-        return self._keys
+        return self._key_by_message
 
-    async def end(self, session: Session, message_ids: Sequence[str]) -> None:
+    async def end_windows(self, session: Session, message_ids: Sequence[str]) -> None:
         """End the windows that these messages have begun. A key that a request has locked is left to that request."""
-        if keys := [self._keys[one] for one in message_ids if one in self._keys]:
-            sql = f"select id, message_id from streamfw_unique where id in ({slots(keys)}) {self._dialect.skip_locked}"
-            same = [row[:1] for row in await session.rows(sql, keys) if row[1] in self._keys]
-            await session.many("update streamfw_unique set expires = 0 where id = ?", same)
+        if keys := [
+            self._key_by_message[message_id] for message_id in message_ids if message_id in self._key_by_message
+        ]:
+            sql = f"select id, message_id from streamfw_unique where id in ({qmarks(keys)}) {self._dialect.skip_locked}"
+            unchanged = [row[:1] for row in await session.rows(sql, keys) if row[1] in self._key_by_message]
+            await session.run_many("update streamfw_unique set expires = 0 where id = ?", unchanged)
 
 
 class SqlWindows:
@@ -54,5 +61,5 @@ class SqlWindows:
         """End the windows that these messages have begun."""
         windows = UniqueWindows(self.database.dialect, name)
         await windows.read(self.database)
-        for some in chunks(message_ids):
-            await self.database.write(partial(windows.end, message_ids=some))
+        for chunk in chunks(message_ids):
+            await self.database.write(partial(windows.end_windows, message_ids=chunk))

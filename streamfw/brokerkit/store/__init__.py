@@ -1,1 +1,1 @@
-"""What the SQL stores share about the transactions of handlers and callers."""
+"""Code that the SQL stores share for the transactions of handlers, and of callers who publish with ``using=``."""

@@ -1,4 +1,4 @@
-"""The transaction of ``publish(.., using=connection)``."""
+"""The transaction of ``publish(.., using=connection)``. A caller is the user's code that passes its own connection."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
-__all__ = ["CallerUnit", "ComingJob", "Committed"]
+__all__ = ["CallerUnit", "CommitProbe", "PendingJob"]
 
-Committed: TypeAlias = Callable[[Transactions], Awaitable[set[str]]]
+# Returns the ids of those messages that were committed; see `CallerUnit.witness`.
+CommitProbe: TypeAlias = Callable[[Transactions], Awaitable[set[str]]]
 
 
-class ComingJob(NamedTuple):
+class PendingJob(NamedTuple):
     """A job's message that has not passed the publish middleware yet. It is used only if records keep input and runs.
 
-    `record_of` makes the job's first record.
+    `make_record` makes the job's first record from the final message.
     """
 
     message: Outgoing
-    record_of: Callable[[Outgoing], Record]
+    make_record: Callable[[Outgoing], Record]
 
 
 class CallerUnit(UnitOfWork):
@@ -39,13 +40,13 @@ class CallerUnit(UnitOfWork):
     publishes = True
     among_several = False
     has_record = False
-    job: ComingJob | None = None
+    job: PendingJob | None = None
 
     def record_with(self, messages: Sequence[Outgoing]) -> Record | None:
-        """Return the record of `job`, if a publish has just its message and that is not unique."""
+        """Return the first record of `job`, if `messages` is only that job's message and it has no unique key."""
         if self.job is None or len(messages) != 1 or messages[0] is not self.job.message or messages[0].unique:
             return None
-        return self.job.record_of(messages[0])
+        return self.job.make_record(messages[0])
 
     def jobs(self) -> Records:
         """Return the records of jobs, for reads and writes in this transaction. Only if the broker is a `JobStore`."""
@@ -65,7 +66,8 @@ class CallerUnit(UnitOfWork):
         raise BrokerError("the caller ends this transaction")
 
     @abstractmethod
-    async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
-        """Return a function with which `TestApp` can later ask the broker for the ids of those `messages` that were
+    async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> CommitProbe:
+        """Return a function with which `TestApp` can later query the broker for the ids of those `messages` that were
         committed. The messages have just been published, all to one name. The function may leave out messages that a
-        subscriber has handled already."""
+        subscriber has handled already.
+        """

@@ -1,6 +1,7 @@
 """The rules for what a caller passes as ``using=``: how the driver's connection is found in it, and what is refused.
 
-A back end describes its drivers with `Drivers`, and sends its statements on the connections that `callers_of` returns.
+A caller is the user's code that publishes inside its own transaction. A back end describes its drivers with `Drivers`,
+and sends its statements on the connections that `caller_connections` returns.
 
 Django and SQLAlchemy are recognised by their attributes, and imported only when an object of theirs was passed.
 """
@@ -20,7 +21,7 @@ from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import BrokerRefused, Unsupported
 
 T = TypeVar("T")
-_OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
+_TRANSACTION_OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
 
 
 @contextmanager
@@ -30,17 +31,17 @@ def transaction_optional(using: object) -> Iterator[None]:
 
     The driver's errors pass through Django, because Django replaces a broken connection only after it has seen one.
     """
-    token = _OPTIONAL.set(True)
+    token = _TRANSACTION_OPTIONAL.set(True)
     try:
         with getattr(using, "wrap_database_errors", nullcontext()):
             yield
     finally:
-        _OPTIONAL.reset(token)
+        _TRANSACTION_OPTIONAL.reset(token)
 
 
 def needs_transaction() -> bool:
     """Return whether the caller's connection must be in a transaction. See `transaction_optional`."""
-    return not _OPTIONAL.get()
+    return not _TRANSACTION_OPTIONAL.get()
 
 
 def _connect_django(connection: Any) -> None:
@@ -63,48 +64,51 @@ class Drivers(NamedTuple):
 
     The other fields are parts of the error for any other object:
 
-    - `given`: a format for the name of that object. Its fields `using` and `driver` are the type of what the caller has
-      passed, and the type of the connection inside.
+    - `name_format`: a format for the name of that object. Its fields `using` and `driver` are the type of what the
+      caller has passed, and the type of the connection inside.
     - `libraries`: the libraries that are accepted besides SQLAlchemy.
     - `target`: the database that the connection must lead to, if the error should say so.
     """
 
     dialects: tuple[str, ...] | None
     accepts: Callable[[object], bool]
-    given: str
+    name_format: str
     libraries: str
     target: str = ""
 
     def refusal(self, using: object, driver: object) -> Unsupported:
         """Return the error for a connection that is not accepted."""
-        given = self.given.format(using=type(using), driver=type(driver))
+        type_name = self.name_format.format(using=type(using), driver=type(driver))
         target = f"to {self.target} " if self.target else ""
         return Unsupported(
-            f"using={given}: a connection of {self.libraries}, or a session or connection of SQLAlchemy, "
+            f"using={type_name}: a connection of {self.libraries}, or a session or connection of SQLAlchemy, "
             f"{target}is needed"
         )
 
 
-class Caller(NamedTuple):
-    """One connection of a caller. Either `plain` is the connection of a driver, or `bind` is an engine or a connection
-    of SQLAlchemy. `session` is the session of SQLAlchemy that `bind` belongs to, if the caller has passed one."""
+class CallerConnection(NamedTuple):
+    """One connection of a caller.
 
-    plain: Any = None
+    Either `driver_connection` is the connection of a driver, or `bind` is an engine or a connection of SQLAlchemy.
+    `session` is the session of SQLAlchemy that `bind` belongs to, if the caller has passed one.
+    """
+
+    driver_connection: Any = None
     bind: Any = None
     session: Any = None
 
     async def connection(self) -> Any:
         """Return SQLAlchemy's connection. SQLAlchemy begins transactions and savepoints lazily, so this call may begin
         them."""
-        from .uncommitted import warn_if_closed, warn_unless_ended
+        from .uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
 
         if self.session is not None:
-            connection = await value_of(self.session.connection(bind_arguments={"bind": self.bind}))
-            warn_unless_ended(getattr(self.session, "sync_session", self.session))
+            connection = await maybe_await(self.session.connection(bind_arguments={"bind": self.bind}))
+            warn_if_session_uncommitted(getattr(self.session, "sync_session", self.session))
             return connection
         if not self.bind.in_transaction():  # without a transaction, SQLAlchemy's commit would not reach the driver
-            await value_of(self.bind.begin())
-            warn_if_closed(getattr(self.bind, "sync_connection", self.bind))
+            await maybe_await(self.bind.begin())
+            warn_if_connection_uncommitted(getattr(self.bind, "sync_connection", self.bind))
         return self.bind
 
     async def run(self, work: Callable[[Any], Awaitable[T]]) -> T:
@@ -120,34 +124,36 @@ class Caller(NamedTuple):
     def run_on_driver(self, work: Callable[[Any], Awaitable[T]]) -> Awaitable[T]:
         """Call `work` with the driver's connection, inside the transaction of its ORM."""
         if self.bind is None:
-            return work(self.plain)
-        return self.run(lambda lent: work(getattr(lent, "sync_connection", lent).connection.driver_connection))
+            return work(self.driver_connection)
+        return self.run(
+            lambda connection: work(getattr(connection, "sync_connection", connection).connection.driver_connection)
+        )
 
 
-def callers_of(using: Any, drivers: Drivers) -> list[Caller]:
+def caller_connections(using: Any, drivers: Drivers) -> list[CallerConnection]:
     """Return the connections in `using`. There is one, except that a session has one for each of its usable engines.
 
     Raises `Unsupported` if the back end can use none of them, and `ValueError` if Django has no open transaction. For
-    the other libraries, the back end asks the driver whether a transaction is open, and raises `no_transaction`.
+    the other libraries, the back end asks the driver whether a transaction is open, and raises `no_transaction_error`.
     """
-    if hasattr(using, "vendor"):
+    if hasattr(using, "vendor"):  # a connection of Django
         if CALLERS.problem:
             raise BrokerRefused(CALLERS.problem)
         if not using.in_atomic_block:
             if needs_transaction():
-                raise no_transaction("publish inside transaction.atomic()")
+                raise no_transaction_error("publish inside transaction.atomic()")
             _connect_django(using)
         using.validate_no_broken_transaction()
         driver = using.connection
-    elif hasattr(using, "get_bind"):
+    elif hasattr(using, "get_bind"):  # a session of SQLAlchemy
         session = (
             using() if hasattr(using, "session_factory") else using
         )  # a scoped session returns this task's session
         binds = binds_of_session(getattr(session, "sync_session", session))
-        return _usable([Caller(None, bind, session) for bind in binds], drivers.dialects)
-    elif hasattr(using, "exec_driver_sql"):
-        return _usable([Caller(None, using)], drivers.dialects)
-    elif hasattr(using, "raw_connection"):
+        return _filter_by_dialect([CallerConnection(None, bind, session) for bind in binds], drivers.dialects)
+    elif hasattr(using, "exec_driver_sql"):  # a connection of SQLAlchemy
+        return _filter_by_dialect([CallerConnection(None, using)], drivers.dialects)
+    elif hasattr(using, "raw_connection"):  # an engine of SQLAlchemy
         raise Unsupported(
             f"using={type(using).__name__}: an engine has no transaction: pass a session, or the connection of "
             "`with engine.begin() as connection`"
@@ -156,18 +162,22 @@ def callers_of(using: Any, drivers: Drivers) -> list[Caller]:
         driver = using
     if not drivers.accepts(driver):
         raise drivers.refusal(using, driver)
-    return [Caller(driver)]
+    return [CallerConnection(driver)]
 
 
-def _usable(found: list[Caller], dialects: tuple[str, ...] | None) -> list[Caller]:
+def _filter_by_dialect(connections: list[CallerConnection], dialects: tuple[str, ...] | None) -> list[CallerConnection]:
     """Return those of SQLAlchemy's connections that have one of the `dialects`. Raises `Unsupported` if none has."""
-    if not found:
+    if not connections:
         raise Unsupported("using=: this session has no engine: give it bind= or binds=, or pass one of its connections")
     if dialects is None:
-        return found
-    if not (usable := [one for one in found if {one.bind.dialect.name, one.bind.dialect.driver} & {*dialects}]):
+        return connections
+    if not (
+        usable := [
+            caller for caller in connections if {caller.bind.dialect.name, caller.bind.dialect.driver} & {*dialects}
+        ]
+    ):
         raise Unsupported(
-            f"using=: SQLAlchemy's driver {found[0].bind.dialect.driver!r}: {' or '.join(dialects)} is needed"
+            f"using=: SQLAlchemy's driver {connections[0].bind.dialect.driver!r}: {' or '.join(dialects)} is needed"
         )
     return usable
 
@@ -186,7 +196,7 @@ def binds_of_session(session: Any) -> list[Any]:
     return list(dict.fromkeys(binds))
 
 
-def warn_of_callers() -> None:
+def warn_of_unsupported_orms() -> None:
     """Warn if an ORM that the program has imported lacks what ``using=`` needs."""
     CALLERS.warn_if_imported()
     if "sqlalchemy.orm" in sys.modules:
@@ -195,33 +205,35 @@ def warn_of_callers() -> None:
         BINDS.warn()
 
 
-def may_trust(connections: int, among_several: bool) -> bool:
+def may_use_unverified(connection_count: int, among_several: bool) -> bool:
     """Return whether a caller's connection may be used although the broker is unreachable, and so cannot confirm that
     the connection leads to its database.
 
-    That is allowed only if no choice depends on the answer: the caller has just one connection (`connections` is 1),
-    and the app has no other broker that the connection could belong to (`among_several` is False).
+    That is allowed only if no choice depends on the answer: the caller has just one connection (`connection_count` is
+    1), and the app has no other broker that the connection could belong to (`among_several` is False).
     """
-    return connections == 1 and not among_several
+    return connection_count == 1 and not among_several
 
 
-def wrong_database(address: str, found: Sequence[str] = ()) -> ValueError:
-    """Return the error for a caller that has no connection to the broker's database at `address`. `found` names the
-    databases of the caller's connections, if the back end knows them."""
-    names = f" ({', '.join(found)})" if found else ""
+def wrong_database_error(address: str, caller_databases: Sequence[str] = ()) -> ValueError:
+    """Return the error for a caller that has no connection to the broker's database at `address`.
+
+    `caller_databases` names the databases of the caller's connections, if the back end knows them.
+    """
+    names = f" ({', '.join(caller_databases)})" if caller_databases else ""
     return ValueError(
         f"using=: this transaction is in another database{names}, but the message belongs in {address}: name the "
         "transaction's broker with broker=, or send the message on from there with App(outbox=)"
     )
 
 
-def no_transaction(advice: str = "begin one first") -> ValueError:
+def no_transaction_error(advice: str = "begin one first") -> ValueError:
     """Return the error for a connection that commits each statement."""
     return ValueError(
         f"using=: no transaction is open on this connection, so the message could be published without it: {advice}"
     )
 
 
-async def value_of(result: Any) -> Any:
+async def maybe_await(result: Any) -> Any:
     """Return a result, awaited if its library is async."""
     return await result if isawaitable(result) else result

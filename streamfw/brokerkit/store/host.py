@@ -1,4 +1,8 @@
-"""The one thread that makes all blocking calls of an app, while a blocking test runs it."""
+"""The one thread that makes all blocking calls of an app, while a blocking test runs it.
+
+`SyncTestApp` sets `SYNC_TEST_THREAD`, so that `def` handlers run in the test's own thread and use its database
+connections. Outside of such a test, it is None.
+"""
 
 from __future__ import annotations
 
@@ -11,34 +15,37 @@ from streamfw.contracts.store.sql import in_thread
 
 from .orm_waits import with_orm_watch
 
-__all__ = ["HOST", "Host", "in_handler_thread"]
+__all__ = ["SYNC_TEST_THREAD", "SyncTestThread", "in_handler_thread"]
 
 T = TypeVar("T")
 
 
-class Host(Protocol):
+class SyncTestThread(Protocol):
     """The test's thread. Each call gets a copy of its caller's context."""
 
     async def run_handler(self, call: Callable[[], None]) -> None:
-        """Make the call of a handler, as soon as the test lets handlers run."""
+        """Run a handler's `call` in the test's thread, as soon as the test lets handlers run."""
 
     def around_handler(self) -> AbstractContextManager[None]:
-        """Like `around_call`, which must not close the test's connections. Called in the test's thread."""
+        """Return the context around a handler. It replaces `around_call`, and must not close the test's connections.
+
+        It is called in the test's thread.
+        """
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Like `in_thread`, as soon as the test waits for the app."""
+        """Run `function` in the test's thread, as soon as the test waits for the app. It replaces `in_thread`."""
 
     def report(self, error: BaseException, note: str) -> None:
         """Let the test raise an error that must not change the outcome of a message."""
 
 
-HOST: ContextVar[Host | None] = ContextVar("streamfw_host", default=None)
+SYNC_TEST_THREAD: ContextVar[SyncTestThread | None] = ContextVar("streamfw_host", default=None)
 """Set while a `SyncTestApp` builds and runs its app."""
 
 
 async def in_handler_thread(function: Callable[[], T]) -> T:
-    """Like `in_thread`, for a function that must use the same database connections as `def` handlers."""
-    host = HOST.get()
-    if host is None:
+    """Run `function` in a thread, where it uses the same database connections as `def` handlers."""
+    test_thread = SYNC_TEST_THREAD.get()
+    if test_thread is None:
         return await in_thread(with_orm_watch(function))
-    return await host.run(function)
+    return await test_thread.run(function)

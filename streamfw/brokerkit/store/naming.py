@@ -1,10 +1,14 @@
-"""Names the store of an app, in options and in errors."""
+"""The name of an app's store, as options and errors use it.
+
+An option that names a broker has `APP_STORE` as its default. `resolve_store_name` resolves it once the app's store is
+known.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["APP_STORE", "SET_STORE", "store_named"]
+__all__ = ["APP_STORE", "SET_STORE_HINT", "resolve_store_name"]
 
 
 class _AppStore(str):
@@ -13,10 +17,10 @@ class _AppStore(str):
 
 APP_STORE: Final[str] = _AppStore("default")
 """Stands for the app's `store`, or for the broker ``default`` in an app without one."""
-SET_STORE: Final = '; a store supplies that: set store = "db", with a database as [brokers.db]'
+SET_STORE_HINT: Final = '; a store supplies that: set store = "db", with a database as [brokers.db]'
 """The end of an error about something that a broker lacks."""
 
 
-def store_named(given: str, store: str | None) -> str:
+def resolve_store_name(option_value: str, store: str | None) -> str:
     """Return the broker that an option means in an app with this `store`."""
-    return (store or "default") if given is APP_STORE else given
+    return (store or "default") if option_value is APP_STORE else option_value

@@ -16,17 +16,19 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 __all__ = ["limit_reached"]
 
 
-def limit_reached(server: str, limits: Mapping[str, float], began: float, internal: bool = False) -> BrokerError | None:
+def limit_reached(
+    server: str, limits: Mapping[str, float], began_at: float, internal: bool = False
+) -> BrokerError | None:
     """Return an error if a transaction has lost its connection after one of its session's `limits`, in seconds by name.
 
-    `began` is monotonic time. The server's own message arrives while nobody listens, if it sends one. So the elapsed
+    `began_at` is monotonic time. The server's own message arrives while nobody listens, if it sends one. So the elapsed
     time decides. An `internal` transaction has no handler to blame, so its error is transient.
     """
-    seconds = time.monotonic() - began
-    passed = sorted((limit, name) for name, limit in limits.items() if 0 < limit <= seconds)
-    if not passed:
+    seconds = time.monotonic() - began_at
+    exceeded = sorted((limit, name) for name, limit in limits.items() if 0 < limit <= seconds)
+    if not exceeded:
         return None
-    settings = " and ".join(f"{name}={limit:g} s" for limit, name in passed)
+    settings = " and ".join(f"{name}={limit:g} s" for limit, name in exceeded)
     if internal:
         return BrokerUnavailable(
             f"{server}: a transaction lost its connection after {seconds:.1f} s, probably because its session has "

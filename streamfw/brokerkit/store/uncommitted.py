@@ -14,50 +14,56 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 log = logging.getLogger("streamfw")
-_TEXT: Final = (
+_WARNING: Final = (
     "using=: a {0} was closed without commit or rollback, so the messages that it published are discarded: publish "
     "before {0}.commit(), or commit again"
 )
 
 
-def warn_if_closed(connection: Connection) -> None:
-    """Watch the transaction that a publish has begun. No event tells its rollback from that of ``close()``."""
-    owner = weakref.ref(connection)
-    warning = weakref.finalize(connection, log.warning, _TEXT.format("connection"))
+def warn_if_connection_uncommitted(connection: Connection) -> None:
+    """Log a warning if `connection` is closed or freed before the transaction that a publish has begun is ended.
+
+    `close` is replaced on the instance, because no event distinguishes an explicit rollback from that of ``close()``.
+    """
+    connection_ref = weakref.ref(connection)
+    warn_once = weakref.finalize(connection, log.warning, _WARNING.format("connection"))
 
     def close() -> None:
-        warning()
-        if (alive := owner()) is not None:
-            type(alive).close(alive)
+        warn_once()
+        if (live_connection := connection_ref()) is not None:
+            type(live_connection).close(live_connection)
 
     vars(connection)["close"] = close
     for name in ("commit", "rollback"):
-        event.listen(connection, name, lambda _: warning.detach(), once=True)
+        event.listen(connection, name, lambda _: warn_once.detach(), once=True)
 
 
-def warn_unless_ended(session: Session) -> None:
-    """Watch the session's current transaction. A new listener could break a commit that is just calling the others.
+def warn_if_session_uncommitted(session: Session) -> None:
+    """Log a warning if `session` is closed while its current transaction is still open. This replaces `close` on the
+    instance, because a new listener could break a commit that is just calling the others.
 
     The references are weak, because the objects of a dropped session can join another only once it is freed.
     """
     if isinstance(session.bind, Connection):  # its owner, such as a handler, may commit later
         return
-    earlier = vars(session).get("close")
-    if earlier is not None and getattr(earlier, "func", None) is not _close:  # the program has replaced the method
+    current_close = vars(session).get("close")
+    # The program has replaced the method.
+    if current_close is not None and getattr(current_close, "func", None) is not _close_with_warning:
         return
     if (transaction := session.get_transaction()) is not None:
-        vars(session)["close"] = partial(_close, weakref.ref(session), weakref.ref(transaction))
+        vars(session)["close"] = partial(_close_with_warning, weakref.ref(session), weakref.ref(transaction))
 
 
-def _close(
-    owner: weakref.ref[Session], watched: weakref.ref[SessionTransaction], *args: object, **kwargs: object
+def _close_with_warning(
+    session_ref: weakref.ref[Session], transaction_ref: weakref.ref[SessionTransaction], *args: object, **kwargs: object
 ) -> None:
-    session = owner()
-    transaction = watched()
+    """Stand in for ``Session.close`` once: restore the method, warn if the watched transaction is open, and close."""
+    session = session_ref()
+    transaction = transaction_ref()
     if session is None:
         return
-    if getattr(session.close, "func", None) is _close:
+    if getattr(session.close, "func", None) is _close_with_warning:
         del session.close
     if transaction is not None and transaction.is_active:
-        log.warning(_TEXT.format("session"))
+        log.warning(_WARNING.format("session"))
     type(session).close(session, *args, **kwargs)

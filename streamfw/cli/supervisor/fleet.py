@@ -5,25 +5,26 @@ Theory of operation
     Each *slot* keeps one worker process. The first one starts alone, and the others when it runs. So mistakes in the
     app, its configuration or its credentials are reported once, not once per worker.
 
-        starting --RUNNING--> running --ends--> pause (growing, jittered) --> starting
-        running --exit code `REPLACE`: a task was stuck--> starting
-        running --exit code `EMPTY`: --until-empty has found the queues empty--> done; the whole ends with the last slot
-        starting, never ran --exit code above 0--> the whole ends, with 1
-        starting, has run before --exit code above 0--> pause --> starting; the whole ends if no other worker runs
-        starting --killed, or no room for a process--> pause --> starting
+        starting --RUNNING--> running --ends--> delay (growing, jittered) --> starting running --exit code
+        `REPLACE_EXIT_CODE`: a task was stuck--> starting
+        running --exit code `QUEUES_EMPTY_EXIT_CODE`: --until-empty has found the queues empty--> done; the whole ends
+        with the last slot starting, never ran --exit code above 0--> the whole ends, with 1
+        starting, has run before --exit code above 0--> delay --> starting; the whole ends if no other worker runs
+        starting --killed, or no process can be created--> delay --> starting
 
     A replacement goes from slot to slot:
 
-        running --wish--> a successor is started beside it --RUNNING, and alive `_PROOF` s later--> the old one drains
+        running --request--> a successor is started beside it --RUNNING, and alive `_PROBATION_SECONDS` s later--> the
+        old one drains
                                                            --ends--> the replacement stops; the old one runs on
 
-    So there are always as many workers as before, and broken new code stops at the first slot. If a worker is in a
-    pause, its next start uses the new code. A second request restarts the replacement. Then a successor that does not
-    run yet is ended, because it may wait for a server for ever.
+    So there are always as many workers as before, and broken new code stops at the first slot. If a slot waits to
+    restart its worker, its next start uses the new code. A second request restarts the replacement. Then a successor
+    that does not run yet is ended, because it may wait for a server for ever.
 
     Workers are new processes, not forks, because a fork copies threads, locks and connections in any state. Each has
-    its own process group, so Ctrl-C in a terminal reaches only the parent. `lifeline` tells a worker to
-    drain, also when its parent dies.
+    its own process group, so Ctrl-C in a terminal reaches only the parent. `lifeline` tells a worker to drain, also
+    when its parent dies.
 """
 
 from __future__ import annotations
@@ -33,26 +34,26 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
-from streamfw.app.emptiness import EMPTY
-from streamfw.app.restart import REPLACE
+from streamfw.app.emptiness import QUEUES_EMPTY_EXIT_CODE
+from streamfw.app.restart import REPLACE_EXIT_CODE
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import CommandError
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.reports import Report
 from streamfw.outcome import Backoff
 
-from .worker import Worker, first_of, how_it_ended
+from .worker import WorkerProcess, describe_exit, wait_for_first
 
 __all__ = ["Fleet"]
 
 logger = logging.getLogger("streamfw")
 
-_PAUSE = Backoff(first=0.5, factor=2.0, max=30.0)
-_SETTLED_DOWN = 60.0  # seconds after which a worker's crashes are forgotten
+_RESTART_BACKOFF = Backoff(first=0.5, factor=2.0, max=30.0)
+_STABLE_SECONDS = 60.0  # after running this long, a worker's earlier crashes are forgotten
 # Seconds that a successor must run before the old worker drains, so that errors with its first messages show.
-_PROOF = 1.0
-_ANSWER: Final = 5.0  # seconds for the report of a worker
-_CHANGE: Final = 120.0  # seconds to pause a subscriber, whose handlers may finish
+_PROBATION_SECONDS = 1.0
+_REPORT_TIMEOUT_SECONDS: Final = 5.0
+_PAUSE_TIMEOUT_SECONDS: Final = 120.0  # long, because the subscriber's handlers may finish first
 
 
 class Fleet:
@@ -61,39 +62,39 @@ class Fleet:
     def __init__(self, command: Sequence[str], count: int, environ: Mapping[str, str] | None = None) -> None:
         self._command = list(command)
         self._environ = environ
-        self._slots = [_Slot(self, number) for number in range(1, count + 1)]
-        self._workers: set[Worker] = set()
-        self._replacing: asyncio.Task[None] | None = None
-        self._again = False
-        self._code = 0
-        self._paused: set[str] = set()
+        self._slots = [_WorkerSlot(self, number) for number in range(1, count + 1)]
+        self._workers: set[WorkerProcess] = set()  # all live processes, including successors and those that drain
+        self._replacement_task: asyncio.Task[None] | None = None
+        self._should_start_over = False  # another replacement was requested during the current one
+        self._exit_code = 0
+        self._paused_subscribers: set[str] = set()  # new workers start with these paused
         self.draining = asyncio.Event()
-        self.one_runs = asyncio.Event()
+        self.first_worker_ran = asyncio.Event()  # set once the app has run in any process
 
     async def run(self) -> int:
         """Run until `drain`, or until a worker cannot start. Return the exit code: 1 if a worker could not start or did
         not drain properly."""
         try:
-            await asyncio.gather(*(slot.keep() for slot in self._slots))
+            await asyncio.gather(*(slot.run() for slot in self._slots))
         finally:
             for worker in self._workers:  # only after an internal error
                 worker.kill()
             await supervisor_of(self).close()
-        return self._code
+        return self._exit_code
 
     def __len__(self) -> int:
         """The number of processes."""
         return len(self._workers)
 
     @property
-    def any_runs(self) -> bool:
+    def is_any_running(self) -> bool:
         """Whether the app runs in any process."""
-        return any(worker.ran and not worker.ended.done() for worker in self._workers)
+        return any(worker.has_run and not worker.ended.done() for worker in self._workers)
 
     @property
-    def starts_over(self) -> bool:
+    def should_start_over(self) -> bool:
         """Whether another replacement was requested meanwhile."""
-        return self._again
+        return self._should_start_over
 
     def drain(self) -> None:
         """Ask all workers to drain, and start no more."""
@@ -108,28 +109,29 @@ class Fleet:
 
     def replace(self) -> None:
         """Replace the workers one by one. Called again meanwhile, it starts over."""
-        if self._replacing is not None and not self._replacing.done():
-            self._again = True
+        if self._replacement_task is not None and not self._replacement_task.done():
+            self._should_start_over = True
             for slot in self._slots:
-                slot.give_up_successor()
+                slot.cancel_successor()
         else:
-            self._replacing = supervisor_of(self).spawn("replacing the workers", self._replace())
+            self._replacement_task = supervisor_of(self).spawn("replacing the workers", self._run_replacement())
 
-    async def _replace(self) -> None:
+    async def _run_replacement(self) -> None:
         while True:
-            self._again = False
+            self._should_start_over = False
             logger.info("replacing %d workers, one by one", len(self._slots))
-            complete = await self._replace_each()
-            if not self._again:
+            is_complete = await self._replace_each()
+            if not self._should_start_over:
                 break
-        if complete:
+        if is_complete:
             logger.info("replaced %d workers", len(self._slots))
         else:
             logger.error("the replacement stops here: mend what is wrong, and send SIGHUP again")
 
     async def _replace_each(self) -> bool:
+        """Replace the worker of each slot in turn. Return False if one fails, or the replacement has to start over."""
         for slot in self._slots:
-            if not await slot.replaced() or self._again:
+            if not await slot.replace_worker() or self._should_start_over:
                 return False
         return True
 
@@ -137,17 +139,19 @@ class Fleet:
 
     async def reports(self) -> dict[str, Report]:
         """Return the reports of the workers whose app runs. A worker that does not answer counts as blocked."""
-        workers = {str(slot.number): slot.worker for slot in self._slots if slot.worker is not None and slot.worker.ran}
-        found = await asyncio.gather(*map(self._report, workers.values()))
-        return dict(zip(workers, found, strict=True))
+        workers = {
+            str(slot.number): slot.worker for slot in self._slots if slot.worker is not None and slot.worker.has_run
+        }
+        reports = await asyncio.gather(*map(self._request_report, workers.values()))
+        return dict(zip(workers, reports, strict=True))
 
     @staticmethod
-    async def _report(worker: Worker) -> Report:
+    async def _request_report(worker: WorkerProcess) -> Report:
         try:
-            answer = await worker.ask("report", "", _ANSWER)
-            error = answer.error
-            if answer.report is not None:
-                return answer.report
+            reply = await worker.request("report", "", _REPORT_TIMEOUT_SECONDS)
+            error = reply.error
+            if reply.report is not None:
+                return reply.report
         except CommandError as failure:
             error = str(failure)
         return Report(worker.pid, False, AppHealth(False, {}, error), [])
@@ -155,178 +159,199 @@ class Fleet:
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         """Pause or resume a subscriber in every process, including those that start later. Raises `ValueError` for an
         unknown one, and `CommandError` if a process could not do it."""
-        workers = [slot.worker for slot in self._slots if slot.worker is not None and slot.worker.ran]
-        ask: Literal["pause", "resume"] = "pause" if paused else "resume"
-        answers = await asyncio.gather(*(worker.ask(ask, subscriber, _CHANGE) for worker in workers))
-        if unknown := [answer.error for answer in answers if answer.unknown]:
-            raise ValueError(unknown[0])
+        workers = [slot.worker for slot in self._slots if slot.worker is not None and slot.worker.has_run]
+        action: Literal["pause", "resume"] = "pause" if paused else "resume"
+        replies = await asyncio.gather(
+            *(worker.request(action, subscriber, _PAUSE_TIMEOUT_SECONDS) for worker in workers)
+        )
+        if unknown_errors := [reply.error for reply in replies if reply.unknown]:
+            raise ValueError(unknown_errors[0])
         if paused:
-            self._paused.add(subscriber)
+            self._paused_subscribers.add(subscriber)
         else:
-            self._paused.discard(subscriber)
-        if failed := [answer.error for answer in answers if answer.error is not None]:
-            raise CommandError(f"{len(failed)} of {len(answers)} processes failed: {failed[0]}")
+            self._paused_subscribers.discard(subscriber)
+        if errors := [reply.error for reply in replies if reply.error is not None]:
+            raise CommandError(f"{len(errors)} of {len(replies)} processes failed: {errors[0]}")
 
     # -- for its slots
 
-    async def start(self, slot: int) -> Worker:
+    async def start_worker(self, slot_number: int) -> WorkerProcess:
         """Start a worker. Raises `OSError`."""
-        paused = [f"--paused={name}" for name in sorted(self._paused)]
-        worker = await Worker.start([*self._command, *paused], self._environ)
+        paused = [f"--paused={name}" for name in sorted(self._paused_subscribers)]
+        worker = await WorkerProcess.start([*self._command, *paused], self._environ)
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker))
         if self.draining.is_set():
             worker.drain()
-        logger.info("worker %d is process %d", slot, worker.pid)
+        logger.info("worker %d is process %d", slot_number, worker.pid)
         return worker
 
-    def fail(self) -> None:
-        """Note that a worker could not start or did not drain."""
-        self._code = 1
+    def record_failure(self) -> None:
+        """Record that a worker could not start or did not drain, so that `run` returns 1."""
+        self._exit_code = 1
 
 
-class _Slot:
-    """One worker and its successors."""
+class _WorkerSlot:
+    """One position in the fleet, which keeps a worker process running: it restarts it, and replaces it on request."""
 
     def __init__(self, fleet: Fleet, number: int) -> None:
         self._fleet = fleet
         self.number = number
-        self.worker: Worker | None = None
-        self._has_run = False
-        self._is_done = False
-        self._successor: Worker | None = None
-        self._wish: asyncio.Future[bool] | None = None
-        self._wished = asyncio.Event()
+        self.worker: WorkerProcess | None = None
+        self._has_run = False  # the app has run in one of this slot's workers
+        self._is_done = False  # its worker has found the queues empty, so no other is started
+        self._successor: WorkerProcess | None = None  # the new worker, during a replacement
+        # A replacement that has not started; it gets whether that worked.
+        self._replace_request: asyncio.Future[bool] | None = None
+        self._replace_requested = asyncio.Event()  # set while there is such a request
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Keep a worker running until the fleet drains, or until the worker has found the queues empty."""
         fleet = self._fleet
         loop = asyncio.get_running_loop()
         if self.number > 1:
-            await first_of(fleet.one_runs, fleet.draining)
+            await wait_for_first(fleet.first_worker_ran, fleet.draining)
         crashes = 0
         while not fleet.draining.is_set():
-            began = loop.time()
+            started_at = loop.time()
             try:
-                worker = await self._first_worker()
+                worker = await self._fill_empty_slot()
             except OSError as error:
-                how = f"cannot be started: {error}"
-                fatal = not fleet.one_runs.is_set()
+                failure = f"cannot be started: {error}"
+                is_fatal = not fleet.first_worker_ran.is_set()
             else:
-                worker = await self._until_end(worker)
-                if worker.ran and worker.ended.result() == EMPTY:  # only the others know which messages they put back
+                worker = await self._wait_for_exit(worker)
+                # Only the others know which messages they release.
+                if worker.has_run and worker.ended.result() == QUEUES_EMPTY_EXIT_CODE:
                     self.worker = None
                     self._is_done = True
-                    _fulfil(self._take_wish(), True)
+                    _resolve_request(self._take_replace_request(), True)
                     return
                 if fleet.draining.is_set():
-                    self._note_drained(worker)
+                    self._check_drain_result(worker)
                     return
-                if worker.ran and worker.ended.result() == REPLACE:
+                if worker.has_run and worker.ended.result() == REPLACE_EXIT_CODE:
                     logger.warning("worker %d (process %d) had a stuck task; starting another", self.number, worker.pid)
                     continue
-                how = f"(process {worker.pid}) {how_it_ended(worker.ended.result())}"
-                fatal = self._is_fatal(worker)
-            if fatal:
+                failure = f"(process {worker.pid}) {describe_exit(worker.ended.result())}"
+                is_fatal = self._is_fatal(worker)
+            if is_fatal:
                 others = ": ending the others" if len(fleet) else ""
-                logger.error("worker %d %s before it ran%s", self.number, how, others)
-                fleet.fail()
+                logger.error("worker %d %s before it ran%s", self.number, failure, others)
+                fleet.record_failure()
                 fleet.drain()
                 return
-            crashes = 1 if loop.time() - began > _SETTLED_DOWN else crashes + 1
-            pause = _PAUSE.pause(crashes)
-            logger.warning("worker %d %s; starting another in %.1f s", self.number, how, pause)
-            await first_of(fleet.draining, self._wished, seconds=pause)
+            crashes = 1 if loop.time() - started_at > _STABLE_SECONDS else crashes + 1
+            delay = _RESTART_BACKOFF.pause(crashes)
+            logger.warning("worker %d %s; starting another in %.1f s", self.number, failure, delay)
+            await wait_for_first(fleet.draining, self._replace_requested, timeout_seconds=delay)
 
-    def _is_fatal(self, worker: Worker) -> bool:
-        if worker.ran or worker.ended.result() <= 0:
+    def _is_fatal(self, worker: WorkerProcess) -> bool:
+        """Return whether a worker's end stops the whole fleet.
+
+        It does if the worker has exited with an error before its app ran, unless this slot has run before and another
+        worker still runs.
+        """
+        if worker.has_run or worker.ended.result() <= 0:
             return False
-        return not self._has_run or not self._fleet.any_runs
+        return not self._has_run or not self._fleet.is_any_running
 
-    async def replaced(self) -> bool:
+    async def replace_worker(self) -> bool:
         """Replace the worker of this slot. Return whether it worked."""
         if self._is_done:
             return True
-        self._wish = asyncio.get_running_loop().create_future()
-        self._wished.set()
-        return await self._wish
+        self._replace_request = asyncio.get_running_loop().create_future()
+        self._replace_requested.set()
+        return await self._replace_request
 
-    def give_up_successor(self) -> None:
+    def cancel_successor(self) -> None:
         """End a successor that does not run yet."""
-        if self._successor is not None and not self._successor.ran:
+        if self._successor is not None and not self._successor.has_run:
             self._successor.drain()
 
-    def _take_wish(self) -> asyncio.Future[bool] | None:
-        wish = self._wish
-        self._wish = None
-        self._wished.clear()
-        return wish
+    def _take_replace_request(self) -> asyncio.Future[bool] | None:
+        request = self._replace_request
+        self._replace_request = None
+        self._replace_requested.clear()
+        return request
 
-    async def _first_worker(self) -> Worker:
+    async def _fill_empty_slot(self) -> WorkerProcess:
         """Start a worker in an empty slot. This also completes a requested replacement."""
-        wish = self._take_wish()
-        runs = False
+        request = self._take_replace_request()
+        is_running = False
         try:
-            worker = await self._fleet.start(self.number)
+            worker = await self._fleet.start_worker(self.number)
             self.worker = worker
-            runs = await worker.running()
+            is_running = await worker.wait_until_running()
         finally:
-            _fulfil(wish, runs)
-        if runs:
+            _resolve_request(request, is_running)
+        if is_running:
             self._has_run = True
-            self._fleet.one_runs.set()
+            self._fleet.first_worker_ran.set()
         return worker
 
-    async def _until_end(self, worker: Worker) -> Worker:
-        """Wait until the slot's worker has ended. A replacement may change the worker."""
+    async def _wait_for_exit(self, worker: WorkerProcess) -> WorkerProcess:
+        """Wait until the slot's worker has ended, and return it.
+
+        Replacements run meanwhile, and may change the worker.
+        """
         while not worker.ended.done():
-            await first_of(worker.ended, self._wished)
-            if self._wished.is_set() and not worker.ended.done():
-                worker = await self._succeeded(worker)
+            await wait_for_first(worker.ended, self._replace_requested)
+            if self._replace_requested.is_set() and not worker.ended.done():
+                worker = await self._switch_to_successor(worker)
         return worker
 
-    async def _succeeded(self, old: Worker) -> Worker:
-        """Start a successor of `old`, and drain `old` when it runs. Return the slot's worker."""
-        wish = self._take_wish()
-        complete = False
+    async def _switch_to_successor(self, predecessor: WorkerProcess) -> WorkerProcess:
+        """Start a successor of `predecessor`, and drain `predecessor` when it runs. Return the slot's worker."""
+        request = self._take_replace_request()
+        is_complete = False
         try:
-            new = await self._fleet.start(self.number)
-            self._successor = new
-            if not await self._proved(new):
-                self._say_kept(old, f"process {new.pid} {how_it_ended(await new.ended)}")
-                return old
-            logger.info("worker %d is process %d now; process %d drains", self.number, new.pid, old.pid)
-            self.worker = new
-            old.drain()
-            await old.ended
-            self._note_drained(old)
-            complete = not new.ended.done()
-            return new
+            successor = await self._fleet.start_worker(self.number)
+            self._successor = successor
+            if not await self._survives_probation(successor):
+                self._log_failed_replacement(
+                    predecessor, f"process {successor.pid} {describe_exit(await successor.ended)}"
+                )
+                return predecessor
+            logger.info("worker %d is process %d now; process %d drains", self.number, successor.pid, predecessor.pid)
+            self.worker = successor
+            predecessor.drain()
+            await predecessor.ended
+            self._check_drain_result(predecessor)
+            is_complete = not successor.ended.done()
+            return successor
         except OSError as error:
-            self._say_kept(old, f"no process can be started: {error}")
-            return old
+            self._log_failed_replacement(predecessor, f"no process can be started: {error}")
+            return predecessor
         finally:
             self._successor = None
-            _fulfil(wish, complete)
+            _resolve_request(request, is_complete)
 
-    async def _proved(self, new: Worker) -> bool:
-        if await new.running():
-            await first_of(new.ended, self._fleet.draining, seconds=_PROOF)
-        return not new.ended.done()
+    async def _survives_probation(self, successor: WorkerProcess) -> bool:
+        """Return whether the successor starts its app, and is still alive `_PROBATION_SECONDS` later or when the fleet
+        drains.
+        """
+        if await successor.wait_until_running():
+            await wait_for_first(successor.ended, self._fleet.draining, timeout_seconds=_PROBATION_SECONDS)
+        return not successor.ended.done()
 
-    def _say_kept(self, old: Worker, how: str) -> None:
-        if not self._fleet.draining.is_set() and not self._fleet.starts_over:
-            kept = "" if old.ended.done() else f"; process {old.pid} runs on"
-            logger.error("worker %d cannot be replaced: %s%s", self.number, how, kept)
+    def _log_failed_replacement(self, predecessor: WorkerProcess, reason: str) -> None:
+        if not self._fleet.draining.is_set() and not self._fleet.should_start_over:
+            consequence = "" if predecessor.ended.done() else f"; process {predecessor.pid} runs on"
+            logger.error("worker %d cannot be replaced: %s%s", self.number, reason, consequence)
 
-    def _note_drained(self, worker: Worker) -> None:
+    def _check_drain_result(self, worker: WorkerProcess) -> None:
+        """Log a worker that has failed instead of draining.
+
+        While the whole fleet drains, that also sets the exit code.
+        """
         code = worker.ended.result()
-        if code not in (0, EMPTY, REPLACE) and worker.ran:
-            logger.error("worker %d (process %d) %s instead of draining", self.number, worker.pid, how_it_ended(code))
+        if code not in (0, QUEUES_EMPTY_EXIT_CODE, REPLACE_EXIT_CODE) and worker.has_run:
+            logger.error("worker %d (process %d) %s instead of draining", self.number, worker.pid, describe_exit(code))
             if self._fleet.draining.is_set():
-                self._fleet.fail()
+                self._fleet.record_failure()
 
 
-def _fulfil(wish: asyncio.Future[bool] | None, whether: bool) -> None:
-    if wish is not None and not wish.done():
-        wish.set_result(whether)
+def _resolve_request(request: asyncio.Future[bool] | None, succeeded: bool) -> None:
+    if request is not None and not request.done():
+        request.set_result(succeeded)

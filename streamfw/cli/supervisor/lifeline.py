@@ -30,13 +30,13 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from streamfw.app.deadline import GRACE
+from streamfw.app.deadline import CLOSE_GRACE_SECONDS
 from streamfw.observe.http.reports import Report, report_of
 
 if TYPE_CHECKING:
     from streamfw.app import App
 
-__all__ = ["GRACE", "FromWorker", "Lifeline", "ToWorker"]
+__all__ = ["CLOSE_GRACE_SECONDS", "FromWorker", "Lifeline", "ToWorker"]
 
 logger = logging.getLogger("streamfw")
 
@@ -50,7 +50,9 @@ class ToWorker(msgspec.Struct, omit_defaults=True):
 
 
 class FromWorker(msgspec.Struct, omit_defaults=True):
-    """The answer to the request `id`, or the news that the app runs. `unknown`: there is no such subscriber."""
+    """The reply to the request `id`, or the notice that the app runs, with the seconds that it may need to end in
+    `running`. `unknown`: there is no such subscriber.
+    """
 
     id: int = 0
     running: float | None = None
@@ -65,43 +67,47 @@ class Lifeline:
     def __init__(self, fd: int) -> None:
         os.set_inheritable(fd, False)
         self._socket = socket.socket(fileno=fd)
-        self._lock = threading.Lock()
-        self._sending = threading.Lock()
+        self._lock = threading.Lock()  # guards `_loop` and `_stop`
+        self._send_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop: Callable[[str], None] = _nothing
+        self._stop: Callable[[str], None] = _ignore_stop
         self.app: App | None = None
         self.drain_timeout = 0.0
         # A handler, not SIG_IGN, which child processes would inherit.
         signal.signal(signal.SIGHUP, lambda number, frame: None)
-        threading.Thread(target=self._watch, name="streamfw-lifeline", daemon=True).start()
+        threading.Thread(target=self._read_requests, name="streamfw-lifeline", daemon=True).start()
 
     def attach(self, loop: asyncio.AbstractEventLoop, stop: Callable[[str], None]) -> None:
-        """See `streamfw.app.process.Tie`."""
+        """Record the app's event loop, and the function that makes the app drain.
+
+        See `streamfw.app.process.SupervisorLink`.
+        """
         with self._lock:
             self._loop = loop
             self._stop = stop
 
     def started(self) -> None:
         """Report that the app runs, and how long a drain may take."""
-        self._send(FromWorker(running=self.drain_timeout + GRACE))
+        self._send(FromWorker(running=self.drain_timeout + CLOSE_GRACE_SECONDS))
 
     def ended(self) -> None:
         """Stop watching, because the process ends."""
         with self._lock:
-            self._stop = _nothing
+            self._stop = _ignore_stop
 
     def _send(self, message: FromWorker) -> None:
-        with self._sending:
+        with self._send_lock:
             try:
                 self._socket.sendall(msgspec.json.encode(message) + b"\n")
             except OSError:
-                pass  # the supervisor is gone, which the watch notices too
+                pass  # the supervisor is gone, which the reading thread notices too
 
-    def _watch(self) -> None:
+    def _read_requests(self) -> None:
+        """Serve requests until the supervisor's end closes. Then make the app drain."""
         try:
             with self._socket.makefile("rb") as lines:
                 for line in lines:
-                    self._answer(msgspec.json.decode(line, type=ToWorker))
+                    self._handle_request(msgspec.json.decode(line, type=ToWorker))
         except OSError:
             pass
         with self._lock:
@@ -109,7 +115,7 @@ class Lifeline:
                 os._exit(0)  # still importing, so there is nothing to drain
             self._stop("the supervisor asks for it")
 
-    def _answer(self, request: ToWorker) -> None:
+    def _handle_request(self, request: ToWorker) -> None:
         if self.app is None or self._loop is None:
             self._send(FromWorker(request.id, error="the app does not run yet"))
         elif request.ask == "report":
@@ -120,14 +126,14 @@ class Lifeline:
                 self._send(FromWorker(request.id, error=f"{type(error).__name__}: {error}"))
         else:
             change = self.app.pause if request.ask == "pause" else self.app.resume
-            changing = asyncio.run_coroutine_threadsafe(change(request.subscriber), self._loop)
-            changing.add_done_callback(lambda done: self._tell(request.id, done))
+            future = asyncio.run_coroutine_threadsafe(change(request.subscriber), self._loop)
+            future.add_done_callback(lambda done: self._send_result(request.id, done))
 
-    def _tell(self, request: int, done: Future[None]) -> None:
+    def _send_result(self, request_id: int, done: Future[None]) -> None:
         error = None if done.cancelled() else done.exception()
-        said = None if error is None else str(error) or repr(error)
-        self._send(FromWorker(request, error=said, unknown=isinstance(error, ValueError)))
+        error_text = None if error is None else str(error) or repr(error)
+        self._send(FromWorker(request_id, error=error_text, unknown=isinstance(error, ValueError)))
 
 
-def _nothing(reason: str) -> None:
-    """Used while no app runs."""
+def _ignore_stop(reason: str) -> None:
+    """Do nothing. It stands in for the stop function while no app runs."""

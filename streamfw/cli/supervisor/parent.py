@@ -1,4 +1,4 @@
-"""Signals of a parent of worker processes.
+"""Handles the signals of the parent of worker processes.
 
     SIGTERM, SIGINT    drain; a second one ends all at once, with exit code 130
     SIGHUP             replace the workers, or drain if the terminal was closed
@@ -16,15 +16,15 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Protocol
 
-from streamfw.app.process import Once
+from streamfw.app.process import FirstSignal
 
-__all__ = ["Parent", "heeding_signals"]
+__all__ = ["Parent", "handling_signals"]
 
 logger = logging.getLogger("streamfw")
 
 
 class Parent(Protocol):
-    """A parent of worker processes."""
+    """The object that the signals control: a `Fleet` or a `Reloader`."""
 
     def __len__(self) -> int:
         """The number of processes."""
@@ -41,46 +41,47 @@ class Parent(Protocol):
 
 
 @contextmanager
-def heeding_signals(parent: Parent) -> Generator[None, None, None]:
+def handling_signals(parent: Parent) -> Generator[None, None, None]:
     """Let signals of this process control `parent`."""
     loop = asyncio.get_running_loop()
-    signals = _Signals(parent)
-    numbers = [signal.SIGINT, signal.SIGTERM]
-    for number in numbers:
-        loop.add_signal_handler(number, signals.end, signal.Signals(number).name)
+    signals = _SignalHandlers(parent)
+    signal_numbers = [signal.SIGINT, signal.SIGTERM]
+    for number in signal_numbers:
+        loop.add_signal_handler(number, signals.on_terminate, signal.Signals(number).name)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        loop.add_signal_handler(signal.SIGHUP, signals.hangup)
-        numbers.append(signal.SIGHUP)
+        loop.add_signal_handler(signal.SIGHUP, signals.on_hangup)
+        signal_numbers.append(signal.SIGHUP)
     try:
         yield
     finally:
-        for number in numbers:
+        for number in signal_numbers:
             loop.remove_signal_handler(number)
 
 
-class _Signals:
+class _SignalHandlers:
     def __init__(self, parent: Parent) -> None:
         self._parent = parent
-        self._has_terminal = _has_terminal()
-        self._draining = False
-        self._first = Once()
+        self._had_terminal = _has_terminal()
+        self._is_draining = False
+        self._first_signal = FirstSignal()  # recognises a second copy of the first signal
 
-    def end(self, name: str) -> None:
-        if self._draining:
-            if self._first.repeats(name):
+    def on_terminate(self, signal_name: str) -> None:
+        """Drain at the first SIGINT or SIGTERM. At a second one, kill the workers and exit with 130."""
+        if self._is_draining:
+            if self._first_signal.is_repeated_by(signal_name):
                 return
-            logger.warning("%s again: ending %d workers at once", name, len(self._parent))
+            logger.warning("%s again: ending %d workers at once", signal_name, len(self._parent))
             self._parent.kill()
             logging.shutdown()
             os._exit(130)
-        logger.info("%s: draining %d workers (a second signal ends at once)", name, len(self._parent))
-        self._first.note(name)
+        logger.info("%s: draining %d workers (a second signal ends at once)", signal_name, len(self._parent))
+        self._first_signal.record(signal_name)
         self._drain()
 
-    def hangup(self) -> None:
-        if self._draining:
+    def on_hangup(self) -> None:
+        if self._is_draining:
             return
-        if self._has_terminal and not _has_terminal():
+        if self._had_terminal and not _has_terminal():
             logger.info("SIGHUP, and the terminal is gone: draining %d workers", len(self._parent))
             self._drain()
         else:
@@ -88,7 +89,7 @@ class _Signals:
             self._parent.replace()
 
     def _drain(self) -> None:
-        self._draining = True
+        self._is_draining = True
         self._parent.drain()
 
 

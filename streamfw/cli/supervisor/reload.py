@@ -6,7 +6,7 @@ Theory of operation
     process has ended. So old and new code never run at the same time.
 
         watching --> generation --change--> drain --> generation
-                                --cannot start--> said, wait for a change --> generation
+                                --cannot start--> log it, wait for a change --> generation
         anywhere --SIGTERM--> drain --> end
 
     Watching begins before the first process, so changes during its import are noticed. Changes within a tenth of a
@@ -26,7 +26,7 @@ from streamfw.errors import CommandError
 from streamfw.observe.http.reports import Report
 
 from .fleet import Fleet
-from .worker import first_of
+from .worker import wait_for_first
 
 try:
     from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
@@ -37,16 +37,16 @@ __all__ = ["Reloader"]
 
 logger = logging.getLogger("streamfw")
 
-_QUIET = 100  # milliseconds without a change until a group of changes is complete
-_AT_MOST = 2000  # longest duration of a group of changes, in milliseconds
+_QUIET_MILLISECONDS = 100  # without a change until a group of changes is complete
+_MAX_DEBOUNCE_MILLISECONDS = 2000  # the longest duration of a group of changes
 
 
 class Reloader:
-    """Runs one fleet after another until it is drained. `make` creates them."""
+    """Runs one fleet after another until it is drained. `make_fleet` creates them."""
 
-    def __init__(self, make: Callable[[], Fleet], directories: Sequence[Path], config: Path) -> None:
-        self._make = make
-        self._source = Source(directories, config)
+    def __init__(self, make_fleet: Callable[[], Fleet], directories: Sequence[Path], config: Path) -> None:
+        self._make_fleet = make_fleet
+        self._source_files = Source(directories, config)
         self._fleet: Fleet | None = None
         self._watching = asyncio.Event()  # no change is missed from here on
         self._changed = asyncio.Event()
@@ -58,9 +58,9 @@ class Reloader:
         code = 0
         watch = supervisor_of(self).call("watching the source", self._watch())
         try:
-            await first_of(self._watching, watch)
+            await wait_for_first(self._watching, watch)
             while not self._draining.is_set() and not watch.done():
-                code = await self._generation(watch)
+                code = await self._run_generation(watch)
         finally:
             self._draining.set()
             await watch
@@ -92,16 +92,17 @@ class Reloader:
         if self._fleet is not None:
             await self._fleet.set_paused(subscriber, paused)
 
-    async def _generation(self, watch: asyncio.Task[None]) -> int:
+    async def _run_generation(self, watch: asyncio.Task[None]) -> int:
+        """Run one fleet until a change or a drain, and return its exit code. If it cannot start, wait for a change."""
         self._changed.clear()
-        fleet = self._make()
+        fleet = self._make_fleet()
         self._fleet = fleet
         running = supervisor_of(self).call("running the workers", fleet.run())
         try:
-            await first_of(running, self._changed, self._draining, watch)
+            await wait_for_first(running, self._changed, self._draining, watch)
             if running.done() and not self._changed.is_set():
-                logger.error("the app cannot run: waiting for a change in %s", self._source)
-                await first_of(self._changed, self._draining, watch)
+                logger.error("the app cannot run: waiting for a change in %s", self._source_files)
+                await wait_for_first(self._changed, self._draining, watch)
                 return 0
         finally:
             fleet.drain()
@@ -112,39 +113,43 @@ class Reloader:
         """Set `_changed` after each change, until `_draining`."""
         try:
             async with asyncio.TaskGroup() as watches:
-                began = [asyncio.Event() for _ in self._source.places]
-                for (path, recursive), begun in zip(self._source.places, began, strict=True):
-                    watches.create_task(self._watch_place(path, recursive, begun))
-                for begun in began:
-                    await begun.wait()
+                started_events = [asyncio.Event() for _ in self._source_files.watched_directories]
+                for (path, recursive), started in zip(
+                    self._source_files.watched_directories, started_events, strict=True
+                ):
+                    watches.create_task(self._watch_directory(path, recursive, started))
+                for started in started_events:
+                    await started.wait()
                 self._watching.set()
         except ExceptionGroup as errors:
-            of_the_system, others = errors.split((OSError, RuntimeError))
-            if of_the_system is None or others is not None:
+            system_errors, others = errors.split((OSError, RuntimeError))
+            if system_errors is None or others is not None:
                 raise
-            raise CommandError(f"cannot watch {self._source}: {of_the_system.exceptions[0]}") from None
+            raise CommandError(f"cannot watch {self._source_files}: {system_errors.exceptions[0]}") from None
 
-    async def _watch_place(self, path: Path, recursive: bool, begun: asyncio.Event) -> None:
+    async def _watch_directory(self, path: Path, recursive: bool, started: asyncio.Event) -> None:
+        """Set `_changed` after each change of the app's files in `path`. Set `started` once the watch is active."""
         changes = awatch(
             path,
             watch_filter=None,  # a filter would yield nothing while a log or an SQLite file keeps changing
-            debounce=_AT_MOST,
-            step=_QUIET,
-            rust_timeout=_QUIET,
+            debounce=_MAX_DEBOUNCE_MILLISECONDS,
+            step=_QUIET_MILLISECONDS,
+            rust_timeout=_QUIET_MILLISECONDS,
             yield_on_timeout=True,
             stop_event=self._draining,
             recursive=recursive,
         )
         async for group in changes:
-            begun.set()
-            if sources := sorted({changed for change, changed in group if self._source(change, changed)}):
+            started.set()
+            if sources := sorted({changed for change, changed in group if self._source_files(change, changed)}):
                 logger.info("changed: %s", ", ".join(sources[:5]))
                 self._changed.set()
 
 
 class Source(DefaultFilter):
-    """The files of the app: ``.py`` files below the directories, without .venv, node_modules and similar, and the
-    configuration file."""
+    """A filter for watchfiles that accepts the files of the app: ``.py`` files below the directories, without .venv,
+    node_modules and similar, and the configuration file.
+    """
 
     def __init__(self, directories: Sequence[Path], config: Path) -> None:
         super().__init__()
@@ -152,13 +157,15 @@ class Source(DefaultFilter):
         self._config = config.resolve()
 
     @property
-    def places(self) -> list[tuple[Path, bool]]:
-        """The directories to watch, and whether with all below them."""
-        places = [(directory, True) for directory in self._directories]
-        beside = self._config.parent
-        if beside.is_dir() and not any(beside.is_relative_to(directory) for directory in self._directories):
-            places.append((beside, False))
-        return places
+    def watched_directories(self) -> list[tuple[Path, bool]]:
+        """The directories to watch, each with whether to watch it recursively."""
+        directories = [(directory, True) for directory in self._directories]
+        config_directory = self._config.parent
+        if config_directory.is_dir() and not any(
+            config_directory.is_relative_to(directory) for directory in self._directories
+        ):
+            directories.append((config_directory, False))
+        return directories
 
     def __str__(self) -> str:
         return ", ".join(map(str, self._directories))

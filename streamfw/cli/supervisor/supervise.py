@@ -11,36 +11,36 @@ from pathlib import Path
 import msgspec
 
 from streamfw.observe.http.reports import Report
-from streamfw.observe.http.server import Processes, serving
+from streamfw.observe.http.server import ServedProcesses, serving
 
 from .fleet import Fleet
-from .parent import heeding_signals
+from .parent import handling_signals
 
-__all__ = ["Port", "reload", "supervise"]
+__all__ = ["HttpPort", "reload", "supervise"]
 
 
-class Port(msgspec.Struct):
-    """Where health and metrics of all processes are served; see `streamfw.observe.http`. No `address`: nowhere."""
+class HttpPort(msgspec.Struct):
+    """The address at which health and metrics of all processes are served, if any. See `streamfw.observe.http`."""
 
     address: str | None = None
     token: str | None = None
 
 
-def supervise(command: Sequence[str], workers: int, port: Port) -> int:
+def supervise(command: Sequence[str], workers: int, port: HttpPort) -> int:
     """Run `command` in `workers` processes until a signal. Return the exit code: 0 after a drain, 1
     if a worker could not start or did not drain. A second signal ends all at once, with 130."""
 
     async def run() -> int:
         fleet = Fleet(command, workers)
-        with heeding_signals(fleet), _serving(port, fleet):
+        with handling_signals(fleet), _serving(port, fleet):
             return await fleet.run()
 
     return asyncio.run(run())
 
 
-def reload(command: Sequence[str], workers: int, directories: Sequence[Path], config: Path, port: Port) -> int:
-    """Do the same, and replace the processes after each change of the source in `directories` or of the configuration
-    file. If they cannot start, wait for the next change.
+def reload(command: Sequence[str], workers: int, directories: Sequence[Path], config: Path, port: HttpPort) -> int:
+    """Run `command` like `supervise`, and replace the processes after each change of the source in `directories` or of
+    the configuration file. If they cannot start, wait for the next change.
 
     Raises `CommandError` if the directories cannot be watched.
     """
@@ -51,16 +51,16 @@ def reload(command: Sequence[str], workers: int, directories: Sequence[Path], co
 
     async def run() -> int:
         reloader = Reloader(lambda: Fleet(command, workers, environ), directories, config)
-        with heeding_signals(reloader), _serving(port, reloader):
+        with handling_signals(reloader), _serving(port, reloader):
             return await reloader.run()
 
     return asyncio.run(run())
 
 
-class _Remote:
-    """The workers of a parent, for the server's thread. Their parent has its own event loop."""
+class _ThreadSafeProcesses:
+    """Lets the HTTP server's thread call a `Fleet` or `Reloader`, which runs in the parent's own event loop."""
 
-    def __init__(self, processes: Processes) -> None:
+    def __init__(self, processes: ServedProcesses) -> None:
         self._processes = processes
         self._loop = asyncio.get_running_loop()
 
@@ -72,5 +72,5 @@ class _Remote:
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(change, self._loop))
 
 
-def _serving(port: Port, processes: Processes) -> AbstractContextManager[object]:
-    return nullcontext() if port.address is None else serving(port.address, _Remote(processes), port.token)
+def _serving(port: HttpPort, processes: ServedProcesses) -> AbstractContextManager[object]:
+    return nullcontext() if port.address is None else serving(port.address, _ThreadSafeProcesses(processes), port.token)

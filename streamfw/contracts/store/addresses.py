@@ -1,4 +1,7 @@
-"""The addresses under which a store has delayed and unique messages; see `streamfw.outbox.addresses`."""
+"""The broker addresses under which a store keeps delayed and unique messages; see `streamfw.outbox.addresses`.
+
+A *relay* forwards an app's stored messages to their broker, which it knows by its address.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,14 @@ class UsedAddress(NamedTuple):
     alive: bool
 
 
-def list_of(queue: str) -> str:
+def address_list_name(queue: str) -> str:
     """Return the name under which the table of relays has the addresses of apps without a relay."""
     return f"{queue} addresses"
 
 
 class StoredAddresses(ABC):
-    """`queue` is the common queue of the relays. Every method raises `BrokerError`.
+    """A store's list of the broker addresses that apps have used. `queue` is the common queue of the relays. Every
+    method raises `BrokerError`.
 
     `BrokerRefused` means that a right or a table is missing. The caller's transaction goes on then.
     """
@@ -36,5 +40,7 @@ class StoredAddresses(ABC):
 
     @abstractmethod
     async def latest_key(self, keys: Sequence[tuple[str, str]]) -> int | None:
-        """Return the place of that one of these queues with a unique key which has had the latest message. None if the
-        store knows none of them."""
+        """Return the index of the pair in `keys` that has had the latest message. None if the store knows none of them.
+
+        Each pair is a queue and a unique key.
+        """

@@ -1,4 +1,4 @@
-"""Few connections for a process that only publishes, because a service may have many such processes."""
+"""Saves database connections in a process that only publishes, because a service may have many such processes."""
 
 from __future__ import annotations
 
@@ -14,25 +14,31 @@ from .transactions import Terms, Transactions, UnitOfWork
 __all__ = ["FewConnections", "Purpose", "own_transaction"]
 
 Purpose = Literal["publishing", "relaying", "twin"]
-"""What a connection is used for, in an app with `FewConnections`. A twin is the store under its second name, which is
-rarely used."""
+"""The use of a connection, in an app with `FewConnections`.
+
+A twin is the store under its second name, which is rarely used.
+"""
 
 
 class FewConnections(Contract):
-    """For a connection whose sessions are costly. `transaction_turn` is held during each `own_transaction`."""
+    """For a connection whose sessions are costly.
+
+    Each `own_transaction` runs inside `transaction_turn`, so the connection can make such transactions wait for each
+    other.
+    """
 
     transaction_turn: AbstractAsyncContextManager[object] = nullcontext()
 
     @abstractmethod
     def use_few_connections(self, purpose: Purpose) -> None:
-        """Note that the app has no handlers. Called before the connection is used."""
+        """Record that the app has no handlers. Called before the connection is used."""
 
 
 @asynccontextmanager
 async def own_transaction(store: object) -> AsyncIterator[UnitOfWork]:
     """Begin a short transaction of streamfw itself on the connection `store`, outside of any handler's."""
-    turn = store.transaction_turn if isinstance(store, FewConnections) else nullcontext()
-    async with turn:
+    lock = store.transaction_turn if isinstance(store, FewConnections) else nullcontext()
+    async with lock:
         transaction = Transactions.of(store).transaction()
         if isinstance(transaction, UnitOfWork):
             transaction.terms = Terms(internal=True)

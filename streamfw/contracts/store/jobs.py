@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 __all__ = ["OPEN", "SET", "JobState", "JobStore", "Position", "Record", "Records"]
 
 JobState: TypeAlias = Literal["waiting", "running", "retrying", "done", "dead", "dropped", "cancelled", "expired"]
-OPEN: Final = ("waiting", "running", "retrying")
-SET: Final = " set"  # the owner of a set's record
+OPEN: Final = ("waiting", "running", "retrying")  # the states of a job that has not ended
+SET: Final = " set"  # the `Record.owner` of a set of jobs
 NOT_STORED: Final = "the record lacks the result: "  # begins the error of a job that is done
 Position: TypeAlias = tuple[int, str]
-"""The place of a record in a list: `created` in microseconds, and the key."""
+"""The position of a record in a list: `created` in microseconds, and the key."""
 
 
 class Record(msgspec.Struct, gc=False):
@@ -57,31 +57,38 @@ class Record(msgspec.Struct, gc=False):
 
     @property
     def position(self) -> Position:
-        """Its place in a list."""
+        """Its position in a list of records."""
         return round(self.created * 1_000_000), self.key
 
     @property
     def is_job(self) -> bool:
-        """Whether it is neither a set nor auxiliary, which a key shows by a space at its beginning."""
+        """Whether this is the record of a job, and not that of a set or an auxiliary one, whose key begins with a
+        space.
+        """
         return self.key[0] != " " and self.owner != SET
 
     def replaces(self, old: Record) -> bool:
-        """Return whether this may be written over `old`. The first end of a round stays."""
+        """Return whether this may be written over `old`. Within a round, the first final state stays."""
         if self.name != old.name or self.round != old.round:
             return self.name == old.name and self.round > old.round
         return old.state in OPEN or old.state == self.state == "cancelled"
 
     def over(self, old: Record | None) -> Record:
-        """Return the record to store. If no handler has started for this one, the facts of the last attempt stay."""
+        """Return the record to store in the place of `old`.
+
+        If no handler has started for this one, the facts of the last attempt stay.
+        """
         if old is None:
             return self
-        new = self
+        merged = self
         if old.history is not None or old.input is not None:
             body = old.input if self.input is None else self.input
-            new = msgspec.structs.replace(self, history=self.history or old.history, input=body)
+            merged = msgspec.structs.replace(self, history=self.history or old.history, input=body)
         if self.started is not None:
-            return new
-        return msgspec.structs.replace(new, started=old.started, progress=old.progress, error=self.error or old.error)
+            return merged
+        return msgspec.structs.replace(
+            merged, started=old.started, progress=old.progress, error=self.error or old.error
+        )
 
 
 class Records(ABC):
@@ -93,8 +100,11 @@ class Records(ABC):
     """Whether it has `seal` and `release`. Without them, a set's `keep` begins when its final message is published."""
 
     def detailed(self) -> Records:
-        """Return these records with two more fields. `add` and `put` store `history` and `input`, and `read` returns
-        `history`. Their methods raise `BrokerRefused`, with the mend, if the table lacks these columns."""
+        """Return these records with two more fields.
+
+        `add` and `put` store `history` and `input`, and `read` returns `history`. Their methods raise `BrokerRefused`,
+        with the remedy, if the table lacks these columns.
+        """
         raise Unsupported(f"{type(self).__name__} cannot store the input and the history of jobs")
 
     async def read_whole(self, keys: Sequence[str]) -> Sequence[Record]:
@@ -104,7 +114,7 @@ class Records(ABC):
     async def input_starts(self, keys: Sequence[str], size: int) -> Mapping[str, bytes]:
         """Return the first `size` bytes of the input of those of these distinct keys that have one. Only for the result
         of `detailed`. A store should not read the rest."""
-        return {one.key: one.input[:size] for one in await self.read_whole(keys) if one.input is not None}
+        return {record.key: record.input[:size] for record in await self.read_whole(keys) if record.input is not None}
 
     async def now(self) -> float:
         """Return the time of the clock that sets `Record.created` and `Record.changed`. It needs no table."""
@@ -154,7 +164,7 @@ class Records(ABC):
 
     async def is_cancelled(self, key: str) -> bool:
         """Return whether a record is cancelled."""
-        return any(one.state == "cancelled" for one in await self.read([key]))
+        return any(record.state == "cancelled" for record in await self.read([key]))
 
     @abstractmethod
     async def tagged(self, tag: str) -> Mapping[str, JobState]:
@@ -170,7 +180,7 @@ class Records(ABC):
 
     async def positions(self, name: str | None, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         """Return the positions of the records that `newest` returns. A store should read only its index."""
-        return [one.position for one in await self.newest(name, state, before, limit)]
+        return [record.position for record in await self.newest(name, state, before, limit)]
 
     async def task_positions(self, task: bytes, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         """Like `positions`, for the Django tasks whose input has this `streamfw.util.task_names.index_key`."""

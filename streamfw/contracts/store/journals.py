@@ -34,13 +34,13 @@ class Journal(ABC):
     been deleted after a snapshot, or lost in a crash of the store. `exchange` and `save` then write nothing and return
     None.
 
-    `poll` is the number of seconds that an idle reader waits before it looks for new rows again.
+    `poll` is the number of seconds that an idle reader waits before it polls for new rows again.
     """
 
     poll: float
 
     def serve(self, term: float) -> None:  # noqa: B027 - optional
-        """Note that `exchange` renews leases that last `term` seconds, so that it must not hang for that long."""
+        """Record that `exchange` renews leases that last `term` seconds, so that it must not hang for that long."""
 
     @abstractmethod
     def watch(self, changed: Callable[[], None]) -> None:
@@ -48,7 +48,7 @@ class Journal(ABC):
 
     @abstractmethod
     def notify(self) -> None:
-        """Tell idle readers that they may get messages."""
+        """Notify idle readers that they may get messages."""
 
     @abstractmethod
     async def snapshots(self) -> Sequence[tuple[int, int, bytes]]:

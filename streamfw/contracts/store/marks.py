@@ -1,4 +1,7 @@
-"""The marks of handled messages, which a broker stores for the inbox."""
+"""The marks of handled messages, which a store keeps for the inbox.
+
+A *mark* records that a consumer has handled a message, so that the inbox can skip a duplicate.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +53,13 @@ class MarkId(str):
         """Return a plain id as a `MarkId`."""
         if isinstance(identity, MarkId):
             return identity
-        made = cls(identity)
-        made.message_id = identity
-        return made
+        mark_id = cls(identity)
+        mark_id.message_id = identity
+        return mark_id
 
 
 class Marks(ABC):
-    """Marks of messages by consumer and message id. A *claim* is a mark of unfinished work, which expires."""
+    """The stored marks, by consumer and message id. A *claim* is a mark of unfinished work, which expires."""
 
     tagged: bool = False
     """True if the store understands `MarkId`. Others get plain message ids."""
@@ -75,7 +78,7 @@ class Marks(ABC):
         return None
 
     def keep_early(self, marks: object) -> bool:
-        """Take the place of `add` and return True, if a transaction has written these `early` marks and all are new."""
+        """Return True if `add` is not needed, because a transaction has written these `early` marks and all are new."""
         return False
 
     @abstractmethod
@@ -97,8 +100,11 @@ class Marks(ABC):
 
     @abstractmethod
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
-        """Claim these messages for `lease` seconds. Return those that are not ours: 0.0 if they are handled, otherwise
-        the seconds until another owner's claim expires. Raises `BrokerRefused` if a newer owner has our name."""
+        """Claim these messages for `lease` seconds.
+
+        Return those that `owner` did not get: 0.0 if they are handled, otherwise the seconds until another owner's
+        claim expires. Raises `BrokerRefused` if a newer owner has the same name.
+        """
 
     @abstractmethod
     async def renew(self, owner: str, lease: float, claims: Collection[tuple[str, str]]) -> None:
@@ -123,7 +129,7 @@ class Marks(ABC):
 
 
 def owner_name(owner: str) -> str:
-    """Return the name that an owner keeps over restarts, or nothing."""
+    """Return the name that an owner (``token/name``) keeps over restarts. It is empty if the owner has none."""
     return owner.partition("/")[2]
 
 

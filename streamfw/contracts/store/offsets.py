@@ -73,37 +73,37 @@ class MemoryOffsets(OffsetStore):
 
     def __init__(self) -> None:
         self.stored: dict[Place, int] = {}
-        self.witnesses: dict[Place, str | None] = {}
-        self.takers: dict[Place, Bookmark] = {}
+        self.witnesses: dict[Place, str | None] = {}  # the stored `Bookmark.witness` of each offset
+        self.takers: dict[Place, Bookmark] = {}  # the current owner of each offset
 
     def open(self, place: Place) -> Bookmark:
         """See `OffsetStore.open`."""
-        return _InMemory(self, place)
+        return _MemoryBookmark(self, place)
 
     def __repr__(self) -> str:
         return f"MemoryOffsets({len(self.stored)} stored)"
 
 
-class _InMemory(Bookmark):
-    def __init__(self, shared: MemoryOffsets, place: Place) -> None:
-        self._shared = shared
+class _MemoryBookmark(Bookmark):
+    def __init__(self, offsets: MemoryOffsets, place: Place) -> None:
+        self._offsets = offsets
         self._place = place
 
     async def take(self) -> int | None:
-        self._shared.takers[self._place] = self
-        self.witness = self._shared.witnesses.get(self._place)
-        return self._shared.stored.get(self._place)
+        self._offsets.takers[self._place] = self
+        self.witness = self._offsets.witnesses.get(self._place)
+        return self._offsets.stored.get(self._place)
 
     async def store(self, offset: int) -> bool:
         if not await self.is_ours():
             return False
-        self._shared.stored[self._place] = offset
-        self._shared.witnesses[self._place] = self.witness
+        self._offsets.stored[self._place] = offset
+        self._offsets.witnesses[self._place] = self.witness
         return True
 
     async def is_ours(self) -> bool:
-        return self._shared.takers.get(self._place) is self
+        return self._offsets.takers.get(self._place) is self
 
     async def close(self) -> None:
         if await self.is_ours():
-            del self._shared.takers[self._place]
+            del self._offsets.takers[self._place]

@@ -1,6 +1,6 @@
 """Leaves a handler's own ``BEGIN`` and ``COMMIT`` out of its SQL, so that its work joins the message's transaction.
 
-In doubt the text stays as it is, and the database refuses the commit.
+If that is not certainly safe, the text stays as it is, and the database refuses the commit.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 _COMMENT: Final = r"--[^\n]*|/\*.*?(?:\*/|\Z)"
-_OWN: Final = re.compile(
+_BEGIN_OR_COMMIT: Final = re.compile(
     rf"(?>\s|{_COMMENT})*(begin(\s+(immediate|exclusive|deferred))?|start(?=\s)|commit|end)(\s+(work|transaction))?"
     rf"(\s+and(\s+no)?\s+chain)?(?>[\s;]|{_COMMENT})*",
     re.IGNORECASE | re.DOTALL,
@@ -18,19 +18,22 @@ _OWN: Final = re.compile(
 _STATEMENT: Final = re.compile(rf"""(?:'[^']*'|"[^"]*"|{_COMMENT}|(\$\w*\$).*?(?:\1|\Z)|[^;])++""", re.DOTALL)
 
 
-def without_commits(sql: str, scripts: bool) -> str:
-    """Return `sql` itself if nothing is left out. `scripts`: it may have several statements of Postgres."""
-    if _OWN.fullmatch(sql):
+def without_commits(sql: str, allows_scripts: bool) -> str:
+    """Return `sql` without its ``BEGIN`` and ``COMMIT`` statements, or ``select 1`` if nothing else remains.
+
+    If nothing is left out, the result is `sql` itself. `allows_scripts`: it may have several statements of Postgres.
+    """
+    if _BEGIN_OR_COMMIT.fullmatch(sql):
         return "select 1"
     # A backslash may or may not escape a quote, and BEGIN ATOMIC has an END of its own.
-    if not scripts or ";" not in sql or "\\'" in sql or "atomic" in sql.lower():
+    if not allows_scripts or ";" not in sql or "\\'" in sql or "atomic" in sql.lower():
         return sql
-    statements = [found[0] for found in _STATEMENT.finditer(sql) if found[0].strip()]
-    kept = [one for one in statements if not _OWN.fullmatch(one)]
+    statements = [match[0] for match in _STATEMENT.finditer(sql) if match[0].strip()]
+    kept = [statement for statement in statements if not _BEGIN_OR_COMMIT.fullmatch(statement)]
     return sql if len(kept) == len(statements) else ";".join(kept) or "select 1"
 
 
-def words_of(script: str) -> list[list[str]]:
+def words_by_statement(script: str) -> list[list[str]]:
     """Return the words of each statement, without comments."""
-    texts = (re.sub(_COMMENT, " ", found[0], flags=re.DOTALL) for found in _STATEMENT.finditer(script))
+    texts = (re.sub(_COMMENT, " ", match[0], flags=re.DOTALL) for match in _STATEMENT.finditer(script))
     return [words for text in texts if (words := text.split())]

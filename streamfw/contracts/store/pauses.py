@@ -38,8 +38,10 @@ class GroupPause(msgspec.Struct, frozen=True):
         return self.broker == other.broker or same_broker(self.address, other.address)
 
     def stops(self, subscription: Subscription, own: GroupPause) -> bool:
-        """Return whether this pause applies to a subscription whose `own` pause is given. A subscription to a pattern
-        of names stops as a whole if one of them is paused."""
+        """Return whether this pause applies to a subscription. `own` is the pause that would name that subscription.
+
+        A subscription to a pattern of names stops as a whole if one of them is paused.
+        """
         pattern = getattr(subscription.source, "pattern", None)
         if isinstance(pattern, str) and re.fullmatch(pattern, self.name):
             own = msgspec.structs.replace(own, name=self.name)

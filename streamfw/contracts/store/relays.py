@@ -1,4 +1,8 @@
-"""The relays that share the outbox of one store."""
+"""The contracts by which several relays share the outbox of one store.
+
+A *relay* forwards the rows of an outbox to their broker. It sets aside the rows that it cannot forward yet, and these
+are the *held* rows.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ class HeldRows(ABC):
         for row_id, queue, _ in await self._rows_in(queues):
             if row_id > after:
                 ids.setdefault(queue, []).append(row_id)
-        return [(queue, len(some), max(some)) for queue, some in ids.items()]
+        return [(queue, len(row_ids), max(row_ids)) for queue, row_ids in ids.items()]
 
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
         """Return those keys that have rows in these queues. A store may add new rows to an index meanwhile."""
@@ -68,12 +72,14 @@ class HeldRows(ABC):
         return [key for key in keys if key in held]
 
     async def _rows_in(self, queues: Sequence[str]) -> list[tuple[int, str, str | None]]:
+        """Return the id, queue and key of each row in these queues, by listing all rows of their targets."""
         if not queues:
             return []
         targets: set[str] = set()
+        # A queue is named ``<common queue>.to-<target>.<more>``. `listed` takes the part before ``.<more>``.
         for queue in queues:
-            common, infix, rest = queue.rpartition(".to-")
-            targets.add(common + infix + rest.partition(".")[0])
+            common_queue, infix, suffix = queue.rpartition(".to-")
+            targets.add(common_queue + infix + suffix.partition(".")[0])
         return [row for row in await self.listed(sorted(targets)) if row[1] in queues]
 
     @abstractmethod
@@ -91,7 +97,7 @@ class HeldRows(ABC):
 
     @abstractmethod
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
-        """Take, extend or (with 0 seconds) end the turn `name`. Return False if another token has it."""
+        """Take, extend or (with 0 seconds) release the lock `name`. Return False if another token has it."""
 
 
 class RelayRegistry(ABC):
@@ -112,8 +118,10 @@ class RelayRegistry(ABC):
 
     @abstractmethod
     async def move(self, source: str, destination: str) -> int:
-        """Move the due messages of a queue to another one in their order, unless one is in work. Return their
-        number. A delayed message stays, where its unique key leads to it."""
+        """Move the due messages of a queue to another one in their order, unless one is being handled.
+
+        Return their number. A delayed message stays, where its unique key leads to it.
+        """
 
     def held(self) -> HeldRows | None:
         """Return the rows that relays have set aside, or None if the store cannot set rows aside. In that case, a

@@ -28,5 +28,7 @@ class ScheduleStore(Contract):
 
     @abstractmethod
     async def fire(self, schedule: str, last: float, at: float, firings: Sequence[Outgoing]) -> bool:
-        """Publish `firings`, and note that the schedule fired last at `at`, in one step. Return False and do nothing if
-        it did not fire last at `last`, because another process was faster."""
+        """Publish `firings`, and record that the schedule fired last at `at`, in one step.
+
+        Return False and do nothing if it did not fire last at `last`, because another process was faster.
+        """

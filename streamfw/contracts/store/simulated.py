@@ -1,4 +1,4 @@
-"""The contract of a broker that plays the part of a database without having one."""
+"""The contract of a broker that simulates a database without having one."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 A handler that uses an ORM has its transaction on the ORM's connection, so the engine's settings, events and types
 apply. The store begins and commits there, together with its own statements: the settlement, inbox marks and publishes.
+The ORM is the `Lender` of that connection, and the connection is a `Loan` while the transaction lasts.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import ClassVar, Final, Protocol, TypeAlias, TypeVar
 from streamfw.contracts.optional import Contract
 from streamfw.errors import Unsupported
 from streamfw.errors.endings import ends_app
-from streamfw.util.cancellation import outwait
+from streamfw.util.cancellation import wait_despite_cancellation
 
 from .watch import StatementWatch
 
@@ -24,7 +25,7 @@ __all__ = ["Lender", "Loan", "Origin", "SqlStore", "in_thread", "is_outdated_pla
 
 log = logging.getLogger("streamfw")
 T = TypeVar("T")
-Undo: TypeAlias = Callable[[], Awaitable[object]]
+Undo: TypeAlias = Callable[[], Awaitable[object]]  # rolls something back
 # Threads start on demand, one per transaction at most. With few, those that wait for a lock would block its commit.
 _THREADS: Final = ThreadPoolExecutor(10_000, "streamfw transaction")
 
@@ -70,20 +71,24 @@ class Origin(Protocol):
 
 
 class Loan(ABC):
-    """A connection of an ORM, for one transaction. `driver`: the connection inside. `isolation`: the engine's level,
-    such as ``repeatable_read``, if the driver does not know it. It reports the handler's statements to `watch`.
-    The store may set `lost`, so that the ORM discards the connection."""
+    """A connection of an ORM, for one transaction.
+
+    - `driver`: the driver's connection inside.
+    - `isolation`: the engine's level, such as ``repeatable_read``, if the driver does not know it.
+    - `watch`: the loan reports the handler's statements to it.
+    - `lost`: the store may set it, so that the ORM discards the connection.
+    """
 
     lost = False
-    _is_stale = False  # it was silent or read-only, so the ORM should discard its idle connections too
-    calls = 0  # of handlers, counted by the runtime
+    _is_stale = False  # it was unresponsive or read-only, so the ORM should discard its idle connections too
+    calls = 0  # the calls of handlers on this connection, counted by the runtime
     driver: object
     watch: StatementWatch
     isolation: str | None = None
     _prepared: set[str] | None = None  # the store's prepared statements, if the ORM lets them last on this connection
 
     def begun(self, transaction: object) -> None:  # noqa: B027 - only asyncpg has objects for transactions
-        """Note the driver's object for the transaction that the store has begun. None: the store has ended it."""
+        """Record the driver's object for the transaction that the store has begun. None: the store has ended it."""
 
     def handle(self) -> object:
         """Return the ORM's own session or connection, as ``using=`` takes it."""
@@ -94,10 +99,10 @@ class Loan(ABC):
         return using is self.driver or using is self.handle()
 
     def _hand_out(self, connection: object) -> None:  # noqa: B027 - only joined sessions depend on it
-        """Note that the handler gets `UnitOfWork.connection`, whose statements the ORM does not see."""
+        """Record that the handler gets `UnitOfWork.connection`, whose statements the ORM does not see."""
 
     def _begin_call(self) -> Undo | None:
-        """Note that middleware makes a call. Return what must run before that call is rolled back, if anything."""
+        """Record that middleware makes a call. Return what must run before that call is rolled back, if anything."""
         return None
 
     @abstractmethod
@@ -106,7 +111,10 @@ class Loan(ABC):
 
     @abstractmethod
     async def join(self, for_step: bool = False) -> None:
-        """See `UnitOfWork.join`. `for_step`: the ORM's objects may be read after the commit."""
+        """Enter the handler's current savepoint; see `UnitOfWork.join`.
+
+        `for_step`: the ORM's objects may be read after the commit.
+        """
 
     @abstractmethod
     async def forget_call(self) -> None:
@@ -158,8 +166,10 @@ class Lender(Protocol):
 
 def is_outdated_plan(error: BaseException) -> bool:
     """Return whether Postgres has refused a prepared statement because its columns have changed. For both drivers."""
-    place = getattr(error, "server_source_function", getattr(getattr(error, "diag", None), "source_function", None))
-    return place == "RevalidateCachedQuery"
+    server_function = getattr(
+        error, "server_source_function", getattr(getattr(error, "diag", None), "source_function", None)
+    )
+    return server_function == "RevalidateCachedQuery"
 
 
 async def in_thread(function: Callable[[], T], interrupt: Callable[[], None] = lambda: None) -> T:
@@ -168,8 +178,11 @@ async def in_thread(function: Callable[[], T], interrupt: Callable[[], None] = l
 
 
 async def until_ended(future: asyncio.Future[T], interrupt: Callable[[], None] = lambda: None) -> T:
-    """Return the result of a call in another thread. See `in_thread`."""
-    cancelled = await outwait(future, interrupt)
-    if cancelled is not None:
-        raise cancelled from future.exception()
+    """Return the result of a call in another thread.
+
+    A cancellation calls `interrupt`, and is raised only when the call has ended.
+    """
+    cancellation = await wait_despite_cancellation(future, interrupt)
+    if cancellation is not None:
+        raise cancellation from future.exception()
     return future.result()

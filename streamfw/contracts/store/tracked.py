@@ -1,4 +1,7 @@
-"""Messages that are stored until a consumer has acknowledged them."""
+"""The contract of a store for tracked messages, which are kept until a consumer has acknowledged them.
+
+A message that is not acknowledged in time becomes *due*, so that `Tracked` can publish it again.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class TrackedMessages(ABC):
 
     async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
         """Remove messages by their id and receipt. The default knows only ids."""
-        await self.end([identity for identity, _ in receipts])
+        await self.end([message_id for message_id, _ in receipts])
 
     async def overdue(self) -> Sequence[tuple[str, float]]:
         """Return each `broker` with due messages, and the seconds since the first one became due."""
@@ -58,7 +61,7 @@ class TrackedMessages(ABC):
 
     @abstractmethod
     async def waiting(self) -> tuple[int, float]:
-        """Return how many there are, and the age of the oldest in seconds."""
+        """Return the number of stored messages, and the age of the oldest in seconds."""
 
 
 class TrackedStore(Contract):

@@ -1,4 +1,9 @@
-"""Transactions: of a handler, and of the caller of a publish."""
+"""The contracts for transactions: that of a handler, and that of the code that calls ``publish(.., using=)``.
+
+A `UnitOfWork` is one transaction. A source opens it for a delivery, `Transactions` for a handler on another broker, and
+`CallerTransactions` wraps one that the user has opened. A joined session is a session of an ORM that runs inside a
+handler's transaction.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ __all__ = ["LOCK_WAIT", "CallerTransactions", "Terms", "Transactions", "UnitOfWo
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """Tells a transaction of an `SqlStore` how to begin.
+    """The options with which a transaction of an `SqlStore` begins.
 
     - `marks`: from `Marks.early`, to be written at once.
     - `lender`: the ORM on whose connection it runs.
@@ -44,38 +49,47 @@ class UnitOfWork(ABC):
     outcome it leaves without `finish`, which rolls back, and then settles as usual.
     """
 
-    connection: Any
+    connection: Any  # the driver's connection, for the handler's statements
     terms: Terms = Terms()
-    """Set before it is entered, if it is its own context manager."""
-    loan: Loan | None = None
+    """How it begins. Set before it is entered, if it is its own context manager."""
+    loan: Loan | None = None  # set while an ORM uses the connection
     watch: StatementWatch | None = None
-    """In a transaction that has savepoints, once it is entered."""
+    """Watches the handler's statements. Set once it is entered, if the transaction has savepoints."""
     following: object = None
-    """The next delivery of its worker, set before `finish`. The commit may begin the transaction of that one, which
-    must be rolled back unless it is entered before the event loop turns."""
+    """The next delivery of its worker, set before `finish`.
+
+    The commit may begin the transaction of that one, which must be rolled back unless it is entered before the next
+    iteration of the event loop.
+    """
     following_marks: object = None
     """The `Terms.marks` that the transaction of `following` will probably have."""
     publishes: ClassVar[bool] = False
     """Whether messages that the handler publishes on the same broker go through `publish`, and become visible with the
     commit or never."""
-    _is_of_database: ClassVar[bool] = True
+    _is_of_database: ClassVar[bool] = True  # False for a transaction of a broker that is no database
     _cheap_savepoints: ClassVar[bool] = False
-    """True only in memory. There and outside databases, middleware gets a savepoint from its first call on."""
+    """Whether savepoints cost nothing, which is so only in memory.
+
+    There and outside databases, middleware gets a savepoint from its first call on.
+    """
     _statements: ClassVar[tuple[str, ...]] = ("publish", "emit", "execute")
     """The methods that use the connection while a handler runs. They take turns with joined sessions."""
     _subscriber: str | None = None
-    """Names the subscriber, once its handler runs in it."""
+    """The name of the subscriber, once its handler runs in this transaction."""
 
     def _end_call(self) -> None:  # noqa: B027
-        """Note the end of the middleware's call for which this task has taken its last savepoint."""
+        """Record the end of the middleware's call for which this task has taken its last savepoint."""
 
     def _locks_file(self, path: str) -> bool:
         """Return whether it holds the only write lock of the database in this file."""
         return False
 
     def belongs_to(self, connection: object) -> bool:
-        """Return whether it was begun on this connection. Needed if it `publishes`, and in a `TrackedStore`.
-        Otherwise messages are published and stored outside of it."""
+        """Return whether it was begun on this connection.
+
+        A transaction that `publishes`, or that of a `TrackedStore`, must override this. Otherwise messages are
+        published and stored outside of it.
+        """
         return False
 
     def was_ended(self) -> bool:
@@ -98,16 +112,16 @@ class UnitOfWork(ABC):
         """Call `effect` when it is committed. Only for transactions in memory, which have no rows."""
         raise Unsupported(f"{type(self).__name__} keeps no effects")
 
-    async def _keep(self, effect: Callable[[], None]) -> None:
+    async def _add_commit_effect(self, effect: Callable[[], None]) -> None:
         """Like `at_commit`, for a unit that may first have to wait."""
         self.at_commit(effect)
 
-    def _of_session(self, using: object) -> UnitOfWork | None:
+    def _unit_of_session(self, using: object) -> UnitOfWork | None:
         """In memory: return the transaction for ``using=``, if that is a session within this one."""
         return None
 
-    def _waiting_messages(self) -> UniqueMessages:
-        """Return what cancels and reschedules in this transaction."""
+    def _unique_messages(self) -> UniqueMessages:
+        """Return the object that cancels and reschedules waiting messages in this transaction."""
         raise Unsupported(f"using=: {type(self).__name__} cannot cancel or reschedule")
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:

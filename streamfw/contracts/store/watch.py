@@ -1,7 +1,7 @@
 """Watches the statements that a handler runs, for the owner of its transaction.
 
 Each driver and ORM reports them here. Whether a transaction is open, or may commit, is left to the database. Only
-savepoints and harmless commits are recognised by their text, because no driver tells of them.
+savepoints and harmless commits are recognised by their text, because no driver reports them.
 """
 
 from __future__ import annotations
@@ -13,19 +13,20 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerRefused
 
-from .own_commits import without_commits, words_of
+from .own_commits import without_commits, words_by_statement
 
 LOCK_WAIT: Final = 0.1
 """Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to
 notice."""
-Step: TypeAlias = Callable[[], Awaitable[object] | object]
+Step: TypeAlias = Callable[[], Awaitable[object] | object]  # work that waits for the end of a transaction; see `Steps`
+# Checks a long statement, given `still_waits`; see `SilenceCheck`.
 Probe: TypeAlias = Callable[[Callable[[], bool]], Coroutine[object, None, None]]
 
 
-def ended_within(savepoint: str = "a savepoint") -> BrokerRefused:
+def ended_in_handler_error(savepoint: str = "a savepoint") -> BrokerRefused:
     """Return the error for a handler that has ended the transaction of its message."""
     return BrokerRefused(
         "the transaction of the message has ended within its handler, and nothing of it is stored: it was rolled back "
@@ -33,7 +34,7 @@ def ended_within(savepoint: str = "a savepoint") -> BrokerRefused:
     )
 
 
-def outlived() -> BrokerRefused:
+def outlived_handler_error() -> BrokerRefused:
     """Return the error for a task that its handler has left behind."""
     return BrokerRefused(
         "a task uses the transaction of a handler that has ended: await every task before the handler returns or "
@@ -42,7 +43,7 @@ def outlived() -> BrokerRefused:
 
 
 class Savepoint(NamedTuple):
-    """A savepoint, with the numbers of steps and uses before it."""
+    """A savepoint, with the numbers of the watch's `steps` and `uses` before it, and its monotonic time."""
 
     name: str
     steps: int
@@ -53,7 +54,7 @@ class Savepoint(NamedTuple):
 class StatementWatch:
     """The statements of one transaction.
 
-    - `is_open`: asks the driver. `steps`: see `Steps.waiting`.
+    - `is_open`: queries the driver whether the transaction is open. `steps`: see `Steps.waiting`.
     - `uses`, `running`: how many statements and publishes have begun, and how many statements are under way.
     - `waited`: something was undone after `LOCK_WAIT`, so a handler may have caught the error of a lock.
     - `cancelled`: a statement was cancelled. `error`: that of the last statement that has failed.
@@ -62,7 +63,7 @@ class StatementWatch:
       such as those that a handler sends past its ORM.
     """
 
-    _is_over = False
+    _is_over = False  # the handler has ended
     uses = 0
     running = 0
     waited = False
@@ -70,27 +71,31 @@ class StatementWatch:
     error: Exception | None = None
     on_own_commit: Callable[[], None] | None = None
     driver_wait: Callable[[], object] | None = None
-    _stop_following: Callable[[], object] | None = None
+    _unwrap_driver: Callable[[], object] | None = None  # undoes `follow_driver`
 
     def __init__(self, is_open: Callable[[], bool] = lambda: True) -> None:
         self.is_open = is_open
+        # Pairs of the step after a commit and the step after a rollback.
         self.steps: list[tuple[Step | None, Step | None]] = []
-        self.savepoints: list[Savepoint] = []
-        self.undone: list[range] = []  # of `uses`
+        self.savepoints: list[Savepoint] = []  # the open ones, oldest first
+        self.undone: list[range] = []  # the ranges of `uses` that a rollback to a savepoint has undone
 
     def use(self) -> None:
-        """Raise `BrokerRefused` if the transaction has ended, because a statement would then commit by itself."""
+        """Count a use of the transaction.
+
+        Raises `BrokerRefused` if the transaction has ended, because a statement would then commit by itself.
+        """
         self.uses += 1
         self.refuse_if_over()
         if not self.is_open():
-            raise ended_within()
+            raise ended_in_handler_error()
 
     def end(self) -> None:
-        """Note that the handler has ended. Its connection may soon serve another message."""
+        """Record that the handler has ended. Its connection may soon serve another message."""
         self._is_over = True
-        if self._stop_following is not None:
-            self._stop_following()
-            self._stop_following = None
+        if self._unwrap_driver is not None:
+            self._unwrap_driver()
+            self._unwrap_driver = None
 
     def current_wait(self) -> object:
         """Return a value that stays the same while one statement waits for the server. None if no statement waits."""
@@ -101,32 +106,32 @@ class StatementWatch:
     def follow_driver(self, driver: object, method: str, blocking: bool) -> None:
         """Set `driver_wait` for a connection that waits for its server in `method`. Wraps that method until `end`."""
         wait = getattr(driver, method)
-        call: object = None
+        current_call: object = None  # a new object for each wait, and None in between
 
         def wait_in_thread(*args: object, **kwargs: object) -> object:
-            nonlocal call
-            call = object()
+            nonlocal current_call
+            current_call = object()
             try:
                 return wait(*args, **kwargs)
             finally:
-                call = None
+                current_call = None
 
         async def wait_in_task(*args: object, **kwargs: object) -> object:
-            nonlocal call
-            call = object()
+            nonlocal current_call
+            current_call = object()
             try:
                 return await wait(*args, **kwargs)
             finally:
-                call = None
+                current_call = None
 
         vars(driver)[method] = wait_in_thread if blocking else wait_in_task
-        self._stop_following = partial(vars(driver).pop, method, None)
-        self.driver_wait = lambda: call
+        self._unwrap_driver = partial(vars(driver).pop, method, None)
+        self.driver_wait = lambda: current_call
 
     def refuse_if_over(self) -> None:
         """Raise `BrokerRefused` after `end`."""
         if self._is_over:
-            raise outlived()
+            raise outlived_handler_error()
 
     def ungrouped(self, error: BaseException) -> BaseException:
         """Return the error of a handler, or that of its statement if a task group has wrapped it."""
@@ -136,17 +141,17 @@ class StatementWatch:
 
     def cleaned(self, sql: str, scripts: bool = False) -> str:
         """Return the handler's SQL without its own begin and commit; see `without_commits`."""
-        if self.on_own_commit is None or (kept := without_commits(sql, scripts)) is sql:
+        if self.on_own_commit is None or (cleaned_sql := without_commits(sql, scripts)) is sql:
             return sql
         self.on_own_commit()
-        return kept
+        return cleaned_sql
 
     def has_savepoint(self, name: str) -> bool:
         """Return whether it was neither released nor undone by an earlier one."""
         return any(savepoint.name == name for savepoint in self.savepoints)
 
     def point(self) -> Callable[[], bool]:
-        """Return a function that tells whether this moment still stands, or a rollback to a savepoint has undone it."""
+        """Return a function that returns True until a rollback to a savepoint has undone this moment."""
         use = self.uses
         self.uses += 1
         return partial(self.stands, use)
@@ -159,7 +164,7 @@ class StatementWatch:
     def statement(self, sql: str = "") -> Generator[None, None, None]:
         """Watch a statement or script. `sql` may be left out if it has values."""
         self.use()
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.running += 1
         try:
             yield
@@ -167,7 +172,7 @@ class StatementWatch:
             if isinstance(error, Exception):  # a task group cancels the other statements
                 self.error = error
             self.cancelled |= isinstance(error, asyncio.CancelledError)
-            self.waited |= time.monotonic() - began >= LOCK_WAIT
+            self.waited |= time.monotonic() - started_at >= LOCK_WAIT
             raise
         finally:
             self.running -= 1
@@ -175,67 +180,69 @@ class StatementWatch:
             self.note(sql)
 
     def note(self, script: str) -> None:
-        """Follow the savepoints of statements that have succeeded."""
+        """Record the savepoints that a successful `script` has set, released or rolled back to."""
         script = script.lower()
-        may_leave = self.savepoints and ("release" in script or "rollback" in script)
-        if "savepoint" not in script and not may_leave:
+        may_end_savepoint = self.savepoints and ("release" in script or "rollback" in script)
+        if "savepoint" not in script and not may_end_savepoint:
             return
-        for words in words_of(script):
+        for words in words_by_statement(script):
             name = words[-1].strip('"`')
             if words[0] == "savepoint":
                 self.savepoints.append(Savepoint(name, len(self.steps), self.uses, time.monotonic()))
             elif words[0] in ("release", "rollback"):
-                self._leave(name, undone=words[0] == "rollback")
+                self._end_savepoint(name, is_rollback=words[0] == "rollback")
 
-    def _leave(self, name: str, undone: bool) -> None:
-        for place, (known, steps, uses, began) in reversed(list(enumerate(self.savepoints))):
-            if known == name:
-                del self.savepoints[place + undone :]  # a savepoint outlasts a rollback to it
-                if undone:
+    def _end_savepoint(self, name: str, is_rollback: bool) -> None:
+        """Record a release of the latest savepoint with this name, or a rollback to it. Later savepoints end too."""
+        for index, (savepoint_name, steps, uses, began) in reversed(list(enumerate(self.savepoints))):
+            if savepoint_name == name:
+                del self.savepoints[index + is_rollback :]  # a savepoint outlasts a rollback to it
+                if is_rollback:
                     self.undone.append(range(uses, self.uses))
                     self.steps[steps:] = [(otherwise, otherwise) for _, otherwise in self.steps[steps:]]
                     self.waited |= time.monotonic() - began >= LOCK_WAIT
                 return
 
 
-class _Watched(Protocol):
+class _WaitReporter(Protocol):
     def current_wait(self) -> object: ...
 
 
 class SilenceCheck:
     """Finds statements that run for `timeout` seconds, and calls their probe.
 
-    Only the server can tell a long statement from a silent connection, so a probe asks it on another connection. Its
-    argument says whether the same statement is still under way.
+    Only the server can tell a long statement from a silent connection, so a probe queries it on another connection. The
+    probe's argument returns whether the same statement is still under way.
     """
 
     def __init__(self, timeout: float, owner: Supervisor) -> None:
         self._timeout = timeout
-        self._probes: dict[_Watched, Probe] = {}
-        self._seen: dict[_Watched, object] = {}
+        self._probes: dict[_WaitReporter, Probe] = {}
+        self._last_waits: dict[_WaitReporter, object] = {}  # each watch's wait at the previous tick
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()
-        self._running: set[object] = set()
+        self._running_keys: set[object] = set()  # the keys whose work is under way
 
-    def add(self, watch: _Watched, probe: Probe) -> None:
+    def add(self, watch: _WaitReporter, probe: Probe) -> None:
         """Check a transaction or session until `remove`."""
         self._probes[watch] = probe
         if self._timer is None:
             self._tick()
 
-    def remove(self, watch: _Watched) -> None:
-        """May be called again."""
+    def remove(self, watch: _WaitReporter) -> None:
+        """Stop checking a transaction or session. A second call does nothing."""
         self._probes.pop(watch, None)
 
     def _tick(self) -> None:
-        before = self._seen
-        self._seen = {watch: watch.current_wait() for watch in self._probes}
-        for watch, wait in self._seen.items() & before.items():
+        """Probe each wait that has lasted since the previous tick, and plan the next tick `timeout` seconds later."""
+        previous_waits = self._last_waits
+        self._last_waits = {watch: watch.current_wait() for watch in self._probes}
+        for watch, wait in self._last_waits.items() & previous_waits.items():
             if wait is not None:
-                self._probe(watch, wait)
+                self._start_probe(watch, wait)
         self._timer = asyncio.get_running_loop().call_later(self._timeout, self._tick) if self._probes else None
 
-    def _probe(self, watch: _Watched, wait: object) -> None:
+    def _start_probe(self, watch: _WaitReporter, wait: object) -> None:
         probe = self._probes[watch]
 
         def still_waits() -> bool:
@@ -250,7 +257,7 @@ class SilenceCheck:
     def start(self, key: object, work: Callable[[], Awaitable[object]]) -> None:
         """Try work in the background until it succeeds or is refused, unless that of `key` still runs."""
 
-        async def step() -> Pause:
+        async def step() -> StepResult:
             try:
                 await work()
             except BrokerRefused as error:
@@ -258,10 +265,10 @@ class SilenceCheck:
                     raise
             return DONE
 
-        if key not in self._running:
-            self._running.add(key)
+        if key not in self._running_keys:
+            self._running_keys.add(key)
             task = self._tasks.child().repeat("checking a silent connection", step, retry=self._timeout)
-            task.add_done_callback(lambda _: self._running.remove(key))
+            task.add_done_callback(lambda _: self._running_keys.remove(key))
 
     async def close(self) -> None:
         """Stop all checks."""

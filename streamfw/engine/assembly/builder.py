@@ -1,9 +1,9 @@
 """Builds an app: turns its declarations into plans, and finds all mistakes.
 
-The steps are in `Builder.build`. The module `services` makes the parts that the whole app shares. From those parts,
-`subscribers` builds each subscriber, and `publisher_use` builds each publisher. This module adds the checks that
-concern several subscribers or publishers. No step stops at a mistake: all report to one `Findings`, which raises the
-mistakes together at the end.
+The steps are in `AppBuilder.build`. The module `services` makes the parts that the whole app shares. From those parts,
+`subscribers` builds each subscriber, and the module ``publishers`` builds each publisher. This module adds the checks
+that concern several subscribers or publishers. No step stops at a mistake: all report to one `Findings`, which raises
+the mistakes together at the end.
 """
 
 from __future__ import annotations
@@ -23,65 +23,81 @@ from streamfw.vocabulary.declaration import Declaration
 from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .findings import Findings
 from .resources.components import component_mistakes, components_among
-from .resources.publisher_use import PublisherUse, unread_warnings
+from .resources.publisher_use import PublisherBuilder, unread_message_warnings
 from .resources.services import Services, make_services
-from .selection import Selection
+from .selection import SubscriberSelection
 from .subscribing.handlers import HandlerCompiler
 from .subscribing.subscribers import SubscriberBuilder
-from .subscribing.template_use import with_templates
+from .subscribing.template_use import mark_templates
 from .tables.table_routes import route_subscriber, routes_of
 
 
-class Builder:
+class AppBuilder:
     """Builds an app once. `mistakes` are those that the caller has already found."""
 
     def __init__(self, app: AppDeclaration, mistakes: Sequence[StreamError] = ()) -> None:
         self._app = app
         self._findings = Findings(mistakes)
-        self._in_doubt: Sequence[QueueTable] = ()
+        self._tables_in_doubt: Sequence[QueueTable] = ()
 
-    def wrong(self, where: str, message: str, location: str = "") -> None:
-        """Note a further mistake, which `build` raises with the others. `location` is a file and a line."""
-        self._findings.wrong(where, message, location)
+    def add_mistake(self, where: str, message: str, location: str = "") -> None:
+        """Record a further mistake, which `build` raises with the others. `location` is a file and a line."""
+        self._findings.add_mistake(where, message, location)
 
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         findings = self._findings
-        declared = list(with_templates(declared, findings))
-        selection = Selection(self._app.settings, declared, findings)
+        declared = list(mark_templates(declared, findings))
+        selection = SubscriberSelection(self._app.settings, declared, findings)
         services = make_services(self._app, declared, selection, findings)
-        publisher_use = PublisherUse(services, findings)
-        builder = SubscriberBuilder(services, selection, HandlerCompiler(services, publisher_use, findings), findings)
+        publisher_builder = PublisherBuilder(services, findings)
+        subscriber_builder = SubscriberBuilder(
+            services, selection, HandlerCompiler(services, publisher_builder, findings), findings
+        )
         _check_declarations(services, selection, findings)
 
-        by_declaration = {id(d): list(builder.build(d)) for d in services.running}
-        subscribers = [built for found in by_declaration.values() for built in found]
+        by_declaration = {
+            id(declaration): list(subscriber_builder.build(declaration)) for declaration in services.running
+        }
+        subscribers = [subscriber for of_declaration in by_declaration.values() for subscriber in of_declaration]
         templates = [
-            builder.template_of(d, d.template, by_declaration.get(id(d), [])) for d in services.declared if d.template
+            subscriber_builder.build_template(
+                declaration, declaration.template, by_declaration.get(id(declaration), [])
+            )
+            for declaration in services.declared
+            if declaration.template
         ]
         for name, broker in services.brokers.items():
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
-                findings.wrong(f"broker {name!r}", mistake)
+                findings.add_mistake(f"broker {name!r}", mistake)
         components = _checked_components(services, subscribers, findings)
-        if builder.schedules:
-            readers = {(one.broker, one.subscription.name): one for one in subscribers if one.declaration.schedule}
-            components.append(Scheduler(builder.schedules, readers))
+        if subscriber_builder.schedules:
+            periodic = {
+                (subscriber.broker, subscriber.subscription.name): subscriber
+                for subscriber in subscribers
+                if subscriber.declaration.schedule
+            }
+            components.append(Scheduler(subscriber_builder.schedules, periodic))
 
         for publisher in publishers:
-            publisher_use.add_given(publisher)
-        publisher_use.bind_all()
-        _note_routes(services, subscribers, findings)
+            publisher_builder.add_from_app(publisher)
+        publisher_builder.bind_all()
+        _record_routes(services, subscribers, findings)
 
-        self._in_doubt = services.tables.in_doubt
+        self._tables_in_doubt = services.tables.in_doubt
         findings.raise_errors()
-        findings.warn(*unread_warnings(services.declared, subscribers, publishers, services.tables))
-        not_running = [d for d in services.declared if id(d) not in by_declaration and not d.template]
+        findings.warn(*unread_message_warnings(services.declared, subscribers, publishers, services.tables))
+        not_running = [
+            declaration
+            for declaration in services.declared
+            if id(declaration) not in by_declaration and not declaration.template
+        ]
         return Built(
             brokers=services.brokers,
-            subscribers=[one for one in subscribers if not one.is_model],
+            subscribers=[subscriber for subscriber in subscribers if not subscriber.is_model],
             templates=templates,
-            publishers=publisher_use.publishers,
-            sync_publishers=publisher_use.sync_publishers,
+            publishers=publisher_builder.publishers,
+            sync_publishers=publisher_builder.sync_publishers,
             publish_paths=services.paths,
             offload=services.offload,
             components=components,
@@ -89,8 +105,14 @@ class Builder:
             origins=self._app.origins,
             warnings=findings.warnings,
             store=services.store.name,
-            schedules=[builder.schedule_of(d, d.source) for d in services.declared if isinstance(d.source, Schedule)],
-            left_out=[one for d in not_running for one in builder.left_out(d)],
+            schedules=[
+                subscriber_builder.schedule_of(declaration, declaration.source)
+                for declaration in services.declared
+                if isinstance(declaration.source, Schedule)
+            ],
+            left_out=[
+                left_out for declaration in not_running for left_out in subscriber_builder.describe_omitted(declaration)
+            ],
         )
 
     def tables_in_doubt(self) -> frozenset[str]:
@@ -98,22 +120,24 @@ class Builder:
 
         `build` cannot ask the servers, and has assumed the default broker.
         """
-        return frozenset(one.table for one in self._in_doubt)
+        return frozenset(source.table for source in self._tables_in_doubt)
 
 
-def _check_declarations(services: Services, selection: Selection, findings: Findings) -> None:
+def _check_declarations(services: Services, selection: SubscriberSelection, findings: Findings) -> None:
     """Check the subscribers against each other and against the configuration, and add the routes to their tables.
 
     The routes, and the checks of jobs, cover all declared subscribers, including those that run in other processes.
     """
     selection.check_names(services.declared)
-    for d in services.declared:
-        findings.wrong_subscriber(d, *route_subscriber(services.brokers.get(d.broker_name), d.source))
+    for declaration in services.declared:
+        findings.add_for_subscriber(
+            declaration, *route_subscriber(services.brokers.get(declaration.broker_name), declaration.source)
+        )
     selection.check_only(services.declared)
-    selection.refuse_duplicates(services.running)
-    configured = [selection.configured(d) for d in services.declared]
+    selection.check_duplicates(services.running)
+    configured = [selection.apply_settings(declaration) for declaration in services.declared]
     for mistake in services.jobs.mistakes(configured):
-        findings.wrong("Jobs", mistake)
+        findings.add_mistake("Jobs", mistake)
     findings.warn(*services.jobs.warnings(configured))
 
 
@@ -125,27 +149,32 @@ def _checked_components(
     Components come from ``components=``, from the middleware, and from the build itself.
     """
     app = services.app
-    made: list[object] = [*services.store.added, *services.transactions.orms]
+    added_by_build: list[object] = [*services.store.added, *services.transactions.orms]
     if services.pools.borrowers:
-        made.append(services.pools)
-    made += services.outbox.components()
+        added_by_build.append(services.pools)
+    added_by_build += services.outbox.components()
     if services.jobs.keeper:
-        made.append(services.jobs.keeper)
-    of_subscribers = [d.middleware for d in services.running]
-    components = components_among(app.components, app.middleware, app.publish_middleware, *of_subscribers, made)
-    users = [(one.using, [*one.using.middleware, *one.compiled.components]) for one in subscribers]
+        added_by_build.append(services.jobs.keeper)
+    subscriber_middleware = [declaration.middleware for declaration in services.running]
+    components = components_among(
+        app.components, app.middleware, app.publish_middleware, *subscriber_middleware, added_by_build
+    )
+    users = [
+        (subscriber.using, [*subscriber.using.middleware, *subscriber.compiled.components])
+        for subscriber in subscribers
+    ]
     for name, mistake in component_mistakes(components, users, app.publish_middleware, services.brokers):
-        findings.wrong(name, mistake)
+        findings.add_mistake(name, mistake)
     for subscriber in subscribers:
         findings.warn(*inbox_warnings(subscriber.using))
     return components
 
 
-def _note_routes(services: Services, subscribers: Sequence[BuiltSubscriber], findings: Findings) -> None:
+def _record_routes(services: Services, subscribers: Sequence[BuiltSubscriber], findings: Findings) -> None:
     """Tell each broker that routes names to tables about its subscriptions, and report those that do not fit."""
     for name, broker in services.brokers.items():
         routes = routes_of(broker)
-        for one in subscribers:
-            if routes and one.broker == name:
-                routes.note(one.subscription)
-                findings.wrong_subscriber(one.declaration, *routes.mistakes(one.subscription))
+        for subscriber in subscribers:
+            if routes and subscriber.broker == name:
+                routes.note(subscriber.subscription)
+                findings.add_for_subscriber(subscriber.declaration, *routes.mistakes(subscriber.subscription))

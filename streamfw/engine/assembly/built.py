@@ -1,4 +1,10 @@
-"""What the builder gets and what it makes: the declarations of an app, and its subscribers, ready to be opened."""
+"""The input and the result of building an app.
+
+`AppDeclaration` goes into the builder, and `Built` comes out, with a `BuiltSubscriber` for each subscriber.
+
+A subscriber to a `Template` gets its subscriptions only while the app runs. The build makes a *model* for it: a
+subscriber that is checked like any other, but never opened.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +23,8 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.engine.runtime.offload.dispatch import Offload
-from streamfw.engine.runtime.state.plan import Counters, Plan
-from streamfw.features.scheduling.scheduler import Scheduled
+from streamfw.engine.runtime.state.plan import PumpCounters, PumpPlan
+from streamfw.features.scheduling.scheduler import ScheduleEntry
 from streamfw.observe.metrics import Histogram
 from streamfw.observe.tracing import Observation
 from streamfw.outbox.outbox import Forward, Outbox
@@ -27,9 +33,9 @@ from streamfw.vocabulary.declaration import Declaration, PublishTarget
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 from streamfw.vocabulary.template import Template
 
-from .calls.switching import Switching
+from .calls.switching import SwitchDispatcher
 from .compiled import Compiled, Handler
-from .tables.table_homes import TableHomes
+from .tables.table_homes import TableLocations
 from .transaction_plan import TransactionPlan
 
 
@@ -40,7 +46,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `origins`: where the URL of each broker comes from, if anything names it.
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
-    - `tables_in_store`: see `TableHomes`.
+    - `tables_in_store`: see `TableLocations`.
     - `given_name`: the argument ``name`` before it became text. The marks of an inbox are made of its `repr`.
     """
 
@@ -64,15 +70,20 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
 class BuiltSubscriber(msgspec.Struct, kw_only=True):
     """One subscriber, ready to be opened. `pump` is set while the app runs. `durations` is set if they are measured.
 
-    - `paused_here`: by `App.pause`. `paused_everywhere`: by a stored pause of its group.
-    - `earlier`: what it has counted before it was paused.
+    - `paused_here`: `App.pause` has paused it in this process.
+    - `paused_everywhere`: its group has a stored pause.
+    - `earlier`: the counters of its pumps before it was paused.
     - `from_store`: what the app's store supplies for it, of ``transaction``, ``schedule``, ``table``, ``limit``,
       ``rate`` and ``journal``.
-    - `internal`: it is a relay.
-    - `letters_of`: the subscriber in whose ``on_dead_letter=`` it is.
-    - `handlers`: its one handler, or its cases. Of a switch, `compiled` has only the components and pools of all cases.
+    - `internal`: it is the relay of an outbox.
+    - `letters_of`: the subscriber whose ``on_dead_letter=`` names this one's handler.
+    - `handlers`: its one handler, or its cases. For a switch, `compiled` has only the components and pools of all
+      cases.
+    - `make_plan`: returns the plan for a pump, given a function that returns the open source.
+    - `using`: what components may know about it.
 
-    The subscription of a template has a `model` and `values`. Its `on_failure` gets the error that would end the app.
+    A subscription of a template has the `model` that it was made from, and the `values` of the placeholders. Its
+    `on_failure` gets the error that would otherwise end the app. `has_left` says that the app has removed it.
     """
 
     declaration: Declaration
@@ -82,17 +93,17 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     transaction: TransactionPlan
     compiled: Compiled
     handlers: Sequence[Handler]
-    switching: Switching | None
-    make_plan: Callable[[Callable[[], Source]], Plan]
+    switching: SwitchDispatcher | None
+    make_plan: Callable[[Callable[[], Source]], PumpPlan]
     using: UsingSubscriber
-    tables: TableHomes
+    tables: TableLocations
     durations: Histogram | None = None
     from_store: tuple[str, ...] = ()
     internal: bool = False
     pump: Any = None
     paused_here: bool = False
     paused_everywhere: bool = False
-    earlier: Counters = msgspec.field(default_factory=Counters)
+    earlier: PumpCounters = msgspec.field(default_factory=PumpCounters)
     letters_of: BuiltSubscriber | None = None
     model: BuiltSubscriber | None = None
     values: Mapping[str, str] = {}
@@ -109,23 +120,23 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
         """Whether a pause has closed its source."""
         return self.paused_here or self.paused_everywhere
 
-    def sees_pause(self) -> bool:
+    def is_paused_anywhere(self) -> bool:
         """Return whether it is `paused`, or its source reports a pause on the server."""
         is_open = hasattr(self.pump, "source")
         return self.paused or (is_open and self.source().health().state == "paused")
 
-    def place_of(self, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
-        """Return the broker and the name to which it publishes for a target."""
-        return self.tables.place_of(self.declaration, target)
+    def destination_of(self, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
+        """Return the broker and the queue or topic to which it publishes for a target."""
+        return self.tables.destination_of(self.declaration, target)
 
     def targets(self) -> list[str | QueueTable | PublishTarget]:
         """Return the targets of its handlers' publishers and results."""
-        found: list[str | QueueTable | PublishTarget] = []
+        targets: list[str | QueueTable | PublishTarget] = []
         for declaration, compiled in self.handlers:
-            found += [target for target, _ in compiled.publishers.values()]
+            targets += [target for target, _ in compiled.publishers.values()]
             if declaration.publishes is not None:
-                found.append(declaration.publishes)
-        return found
+                targets.append(declaration.publishes)
+        return targets
 
     def source(self) -> Source:
         """Return its open source, while the app runs."""
@@ -133,9 +144,11 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
         return source
 
 
-class LeftOut(msgspec.Struct, frozen=True):
-    """A subscriber that does not run in this process. `unusable`: why its group must not be created. None: only the
-    setting `only` leaves it out."""
+class OmittedSubscriber(msgspec.Struct, frozen=True):
+    """A subscriber that does not run in this process.
+
+    `unusable` says why its group must not be created. It is None if only the setting ``only`` omits the subscriber.
+    """
 
     broker: str
     subscription: Subscription
@@ -143,22 +156,28 @@ class LeftOut(msgspec.Struct, frozen=True):
 
 
 class BuiltTemplate(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscriber to a `Template`; see `template_use`.
+    """A subscriber to a `Template`, whose subscriptions are added while the app runs.
 
-    - `models`: its own, and that of its letter handler. There are none if it does not run in this process.
-    - `fill` returns a new subscriber for each model. `describe` returns only their subscriptions, and needs no model.
+    - `models`: its own model, and that of its dead-letter handler. There are none if it does not run in this process.
+    - `fill`: takes the values of the placeholders, and returns a new subscriber for each model.
+    - `describe`: like `fill`, but returns only the subscriptions, and needs no model.
     """
 
     declaration: Declaration
     template: Template
     models: list[BuiltSubscriber]
     fill: Callable[[Mapping[str, str]], list[BuiltSubscriber]]
-    describe: Callable[[Mapping[str, str]], Iterable[LeftOut]]
+    describe: Callable[[Mapping[str, str]], Iterable[OmittedSubscriber]]
 
 
 class Built(msgspec.Struct, kw_only=True):
-    """A built app. `origins`: see `AppDeclaration`. `warnings`: likely mistakes that do not keep it from running.
-    `store`: the name of its store. `schedules`: also those that run in other processes.
+    """A built app.
+
+    - `origins`: where the URL of each broker comes from, if anything names it.
+    - `warnings`: likely mistakes that do not keep the app from running.
+    - `store`: the name of its store.
+    - `schedules`: all schedules, also those that run in other processes.
+    - `left_out`: the subscribers that do not run in this process.
 
     While the app runs, `subscribers` also has the subscriptions of its `templates`. A test gets each in `on_added`.
     """
@@ -170,18 +189,18 @@ class Built(msgspec.Struct, kw_only=True):
     publish_paths: dict[str, PublishPath]
     offload: Offload
     components: list[Component]
-    tables: TableHomes
+    tables: TableLocations
     origins: Mapping[str, str] = {}
     warnings: list[str] = []
     store: str | None = None
-    schedules: list[Scheduled] = []
-    left_out: list[LeftOut] = []
+    schedules: list[ScheduleEntry] = []
+    left_out: list[OmittedSubscriber] = []
     templates: list[BuiltTemplate] = []
     on_added: Callable[[BuiltSubscriber], None] | None = None
 
     def fixed(self) -> list[BuiltSubscriber]:
         """Return the subscribers that start with the app."""
-        return [one for one in self.subscribers if one.model is None]
+        return [subscriber for subscriber in self.subscribers if subscriber.model is None]
 
     def models(self) -> list[BuiltSubscriber]:
         """Return the models of all templates."""
@@ -193,36 +212,47 @@ class Built(msgspec.Struct, kw_only=True):
 
     def handlers(self) -> list[Handler]:
         """Return the handlers of all subscribers."""
-        return [handler for one in self.declared() for handler in one.handlers]
+        return [handler for subscriber in self.declared() for handler in subscriber.handlers]
 
     def place_of(self, publisher: Publisher[Any]) -> tuple[str, str]:
         """Return the broker and the name to which a publisher publishes."""
         return self.tables.broker_of(publisher.broker, publisher.name), publisher.name
 
-    def schedule(self, wanted: str | Callable[..., Any]) -> Scheduled:
+    def schedule(self, wanted: str | Callable[..., Any]) -> ScheduleEntry:
         """Return the schedule of a function, or with a name. Raises `ValueError` unless there is exactly one."""
-        names = [(one.name.rpartition(".")[2], name_of(one.handler).rpartition(".")[2]) for one in self.schedules]
-        found = [one for one, own in zip(self.schedules, names, strict=True) if wanted in (one.handler, one.name, *own)]
-        if len(found) != 1:
+        short_names = [
+            (schedule.name.rpartition(".")[2], name_of(schedule.handler).rpartition(".")[2])
+            for schedule in self.schedules
+        ]
+        matches = [
+            schedule
+            for schedule, aliases in zip(self.schedules, short_names, strict=True)
+            if wanted in (schedule.handler, schedule.name, *aliases)
+        ]
+        if len(matches) != 1:
             shown = wanted if isinstance(wanted, str) else name_of(wanted)
-            known = ", ".join(one.name for one in found or self.schedules) or "none: give the function to App(..)"
-            raise ValueError(f"{shown!r} names {len(found) or 'no'} schedules of this app; it has {known}")
-        return found[0]
+            known_names = (
+                ", ".join(schedule.name for schedule in matches or self.schedules)
+                or "none: give the function to App(..)"
+            )
+            raise ValueError(f"{shown!r} names {len(matches) or 'no'} schedules of this app; it has {known_names}")
+        return matches[0]
 
 
 def subscriptions_at(broker: str, subscribers: Sequence[BuiltSubscriber]) -> list[Subscription]:
     """Return the subscriptions of a broker, and those of others whose handlers run in its transactions."""
-    found = [one.subscription for one in subscribers if one.broker == broker]
-    if any(broker in one.compiled.borrows for one in subscribers):  # transactions must leave them a connection
-        found.append(Subscription("borrowed pool", transactional=True, elsewhere=True))
-    return found + [
+    subscriptions = [subscriber.subscription for subscriber in subscribers if subscriber.broker == broker]
+    # Transactions must leave them a connection.
+    if any(broker in subscriber.compiled.borrows for subscriber in subscribers):
+        subscriptions.append(Subscription("borrowed pool", transactional=True, elsewhere=True))
+    return subscriptions + [
         Subscription(
-            one.subscription.name,
-            one.subscription.group,
-            workers=one.declaration.workers,
+            subscriber.subscription.name,
+            subscriber.subscription.group,
+            workers=subscriber.declaration.workers,
             transactional=True,
             elsewhere=True,
         )
-        for one in subscribers
-        if one.transaction.database == broker and not one.transaction.settles
+        for subscriber in subscribers
+        if subscriber.transaction.database == broker and not subscriber.transaction.settles
     ]

@@ -1,4 +1,4 @@
-"""Decides what the member of an enum means in the source of a subscriber.
+"""Decides whether an enum member in a subscriber's source is replaced by its value, and warns where that matters.
 
 A member means its value. But an f-string turns a member of ``class Queues(str, Enum)`` into ``Queues.ORDERS``, and up
 to 0.9.0 that text went into stored names: those of dead letters, inbox marks, limits, and some sources themselves.
@@ -6,8 +6,10 @@ Where such a subscriber has worked, the member stays in its declaration, so that
 
     source                                                       the member
     ----------------------------------------------------------   ----------
-    a plain name on Kafka                                        its value
+    a plain name on Kafka or RabbitMQ                            its value
     a Topic without a pattern                                    its value
+    Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
+    RabbitQueue or Stream whose Exchange has such a name too     its value
     any other                                                    stays
 """
 
@@ -20,7 +22,7 @@ from typing import Final, TypeVar, cast
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.util.conversions import exact_text, is_misformatted, name_text
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
@@ -29,7 +31,7 @@ from .findings import Findings
 
 T = TypeVar("T")
 
-_DECLARED_FIELDS: Final = ("exchange", "bind", "retry_topic")
+_EXTRA_NAME_FIELDS: Final = ("exchange", "bind", "retry_topic")
 """The fields of sources with the names of further exchanges or topics. No stored name is derived from those."""
 
 
@@ -37,19 +39,20 @@ def with_plain_names(
     declared: Sequence[Declaration], brokers: Mapping[str, Broker], app_name: str, findings: Findings
 ) -> Iterator[Declaration]:
     """Yield the declarations with values in the place of members, and warn of the stored names that stay."""
-    for given in declared:
-        broker = brokers.get(given.broker) if isinstance(given.broker, str) else None
-        if broker is None or given.template is not None:
-            yield given
+    for original in declared:
+        broker = brokers.get(original.broker) if isinstance(original.broker, str) else None
+        if broker is None or original.template is not None:
+            yield original
             continue
-        url = unwrapped(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
-        d = msgspec.structs.replace(given, source=_plain_source(given.source, url))
-        for text in (*_source_warnings(d, url), *_group_warnings(d.group or app_name, url)):
-            findings.warn(f"{d.where} ({location_of(d.handler)}): {text}")
-        yield d
+        url = strip_quotes(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
+        converted = msgspec.structs.replace(original, source=_plain_source(original.source, url))
+        for text in (*_source_warnings(converted, url), *_group_warnings(converted.group or app_name, url)):
+            findings.warn(f"{converted.where} ({location_of(converted.handler)}): {text}")
+        yield converted
 
 
 def _plain_source(source: object, url: str) -> object:
+    """Return the source with values in the place of members, as the table above says. `url` is that of its broker."""
     if isinstance(source, str):
         return exact_text(source) if url.startswith("kafka") else source
     if hasattr(source, "log") and (log := _plain_source(source.log, url)) is not source.log:  # a `Shared`
@@ -71,33 +74,35 @@ def with_plain_fields(value: T, keeps_name: bool = False) -> T:
     if not isinstance(value, msgspec.Struct):
         return exact_text(value)
     changes = {}
-    for field, given in msgspec.structs.asdict(value).items():
-        is_converted = field in _DECLARED_FIELDS or (field == "name" and not keeps_name)
-        plain = with_plain_fields(given) if is_converted else name_text(given)
-        if plain is not given:
+    for field, original in msgspec.structs.asdict(value).items():
+        is_converted = field in _EXTRA_NAME_FIELDS or (field == "name" and not keeps_name)
+        plain = with_plain_fields(original) if is_converted else name_text(original)
+        if plain is not original:
             changes[field] = plain
     return msgspec.structs.replace(value, **changes) if changes else value
 
 
-def _source_warnings(d: Declaration, url: str) -> Iterator[str]:
-    member = _name_in(d.source)
+def _source_warnings(converted: Declaration, url: str) -> Iterator[str]:
+    """Yield a warning if the source's name is such a member, and it now reads elsewhere or its stored names differ."""
+    member = _name_in(converted.source)
     if not is_misformatted(member):
         return
     value = exact_text(member)
     formatted = f"{member}"
     cause = f"{member!r} is no member of a StrEnum"
-    if type(d.source).__name__ in ("Queue", "Channel", "RabbitQueue"):
+    if type(converted.source).__name__ in ("Queue", "Channel", "RabbitQueue"):
         cause = f"a publish of the member goes to {value!r}, and not to this source's name. {cause}"
-    if not isinstance(d.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
-        letters = "" if d.listed_at is None else f", and its dead letters go to {d.listed_at!r}"
+    if not isinstance(converted.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
+        letters = "" if converted.listed_at is None else f", and its dead letters go to {converted.listed_at!r}"
         yield (
             f"{cause}, so it is stored as {formatted!r}{letters}. A StrEnum gives {value!r} instead, but moves "
             "nothing that is stored"
         )
-    elif d.dead_letter == DEFAULT_DEAD_LETTER:
+    elif converted.dead_letter == DEFAULT_DEAD_LETTER:
         yield (
-            f"{cause}, so its dead letters go to {d.listed_at!r}. A StrEnum gives '{value}.dead' instead, but moves "
-            f"no letters and forgets the marks of an inbox. dead_letter={d.listed_at!r} ends this warning too"
+            f"{cause}, so its dead letters go to {converted.listed_at!r}. A StrEnum gives '{value}.dead' instead, but "
+            "moves "
+            f"no letters and forgets the marks of an inbox. dead_letter={converted.listed_at!r} ends this warning too"
         )
 
 
@@ -107,6 +112,7 @@ def _name_in(source: object) -> object:
 
 
 def _group_warnings(group: str, url: str) -> Iterator[str]:
+    """Yield a warning if the group on Kafka is named after the member instead of its value."""
     if is_misformatted(group) and url.startswith("kafka"):
         yield (
             f"{group!r} is no member of a StrEnum, so the group on Kafka is '{group}'. A StrEnum gives the new group "

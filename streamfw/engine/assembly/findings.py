@@ -4,49 +4,49 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from streamfw.brokerkit.option_errors import no_broker
-from streamfw.errors import BuildError, ConfigError, StreamError, located
+from streamfw.brokerkit.option_errors import describe_unknown_broker
+from streamfw.errors import BuildError, ConfigError, StreamError, text_with_location
 from streamfw.util.functions import location_of
 from streamfw.util.near import near
 from streamfw.vocabulary.declaration import Declaration
 
 
 class Findings:
-    """What one build has found, in order. `errors` keep the app from running, and `warnings` do not."""
+    """The mistakes and warnings of one build, in order. `errors` keep the app from running, and `warnings` do not."""
 
     def __init__(self, errors: Iterable[StreamError]) -> None:
         self.errors = list(errors)
         self.warnings: list[str] = []
 
-    def wrong(self, where: str, message: str, location: str = "") -> None:
-        """Note a mistake in the code. `where` names a part of the app, and `location` is a file and a line."""
+    def add_mistake(self, where: str, message: str, location: str = "") -> None:
+        """Record a mistake in the code. `where` names a part of the app, and `location` is a file and a line."""
         self.errors.append(BuildError(where, message, location))
 
-    def wrong_subscriber(self, d: Declaration, *messages: str) -> None:
-        """Note mistakes of one subscriber, each with the file and line of its handler."""
+    def add_for_subscriber(self, declaration: Declaration, *messages: str) -> None:
+        """Record mistakes of one subscriber, each with the file and line of its handler."""
         for message in messages:
-            self.wrong(d.where, message, location_of(d.handler))
+            self.add_mistake(declaration.where, message, location_of(declaration.handler))
 
-    def wrong_setting(self, path: str, message: str) -> None:
-        """Note a mistake in the configuration. `path` is the key, such as ``subscribers.ship.workers``."""
+    def add_for_setting(self, path: str, message: str) -> None:
+        """Record a mistake in the configuration. `path` is the key, such as ``subscribers.ship.workers``."""
         self.errors.append(ConfigError(path, message))
 
-    def unknown_broker(self, where: str, name: str, known: Iterable[str]) -> None:
-        """Note that no broker has this name, unless an earlier error explains why that broker is missing."""
-        if not self.has_failed(name):
-            self.wrong(where, f"{no_broker(name)}{near(name, known)}")
+    def add_unknown_broker(self, where: str, name: str, known_names: Iterable[str]) -> None:
+        """Record that no broker has this name, unless an earlier error explains why that broker is missing."""
+        if not self.is_misconfigured(name):
+            self.add_mistake(where, f"{describe_unknown_broker(name)}{near(name, known_names)}")
 
-    def has_failed(self, broker: str) -> bool:
-        """Return whether a mistake in the configuration of this broker has been noted."""
+    def is_misconfigured(self, broker: str) -> bool:
+        """Return whether a mistake in the configuration of this broker has been recorded."""
         paths = (f"brokers.{broker}.", f"brokers.{broker}:")
         return any(isinstance(error, ConfigError) and f"{error.path}:".startswith(paths) for error in self.errors)
 
     def warn(self, *texts: str) -> None:
-        """Note likely mistakes that do not keep the app from running."""
+        """Record likely mistakes that do not keep the app from running."""
         self.warnings.extend(texts)
 
     def raise_errors(self) -> None:
         """Raise the errors in one `ExceptionGroup`, if there are any."""
         if self.errors:
-            lines = "".join(f"\n  {number}. {located(error)}" for number, error in enumerate(self.errors, 1))
+            lines = "".join(f"\n  {number}. {text_with_location(error)}" for number, error in enumerate(self.errors, 1))
             raise ExceptionGroup(f"the app cannot be built:{lines}\n", self.errors)

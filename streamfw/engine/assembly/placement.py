@@ -1,10 +1,10 @@
-"""Placement of handlers, and the parameters that they can have there.
+"""Decides where a handler runs (its *place*), and checks that its options and parameters can work there.
 
     async def                      in the event loop
     def                            in a thread
     def, run_in="process"          in a process of its own
 
-Mistakes are found at build, as sentences for `App.build`.
+To *offload* a handler is to run it outside the event loop. The checks return sentences, which `App.build` reports.
 """
 
 from __future__ import annotations
@@ -17,66 +17,77 @@ from numbers import Real
 from typing import Any
 
 from streamfw.brokerkit.private.django import under_django_tests
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.codec import Codec
 from streamfw.config.settings import Settings
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
-from streamfw.engine.runtime.calling.second_look import looking_from_thread
+from streamfw.engine.runtime.calling.second_look import with_lease_check_in_thread
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.message import Message
-from streamfw.orm.base import on_loan
-from streamfw.util.advice import as_seconds
-from streamfw.util.functions import Place, is_async, place_of
+from streamfw.orm.base import run_on_loan
+from streamfw.util.advice import seconds_remedy
+from streamfw.util.functions import RunLocation, is_async, run_location_of
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Declaration
 
 from .compiled import Compiled
 
 
-def offload_mistakes(given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
-    """Return the mistakes in an app's options for threads, processes, the watchdog, stalls and the drain."""
+def offload_mistakes(options: Mapping[str, object]) -> Iterator[tuple[str, str]]:
+    """Yield the option and the mistake for each wrong option of an app for threads, processes, the watchdog, stalls and
+    the drain.
+    """
     for option in ("threads", "processes"):
-        most = given.get(option, 1)
-        if not isinstance(most, int) or isinstance(most, bool) or most < 1:
-            yield option, f"{most!r} is not a whole number above zero"
+        limit = options.get(option, 1)
+        if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
+            yield option, f"{limit!r} is not a whole number above zero"
     for option in ("watchdog", "stall_timeout"):
-        seconds = given.get(option)
+        seconds = options.get(option)
         if seconds is not None and (not isinstance(seconds, int | float) or not 0 <= seconds < 10**9):
-            yield option, f"{seconds!r} is no number of seconds{as_seconds(seconds)}"
-    drain_timeout = given.get("drain_timeout", 0)
+            yield option, f"{seconds!r} is no number of seconds{seconds_remedy(seconds)}"
+    drain_timeout = options.get("drain_timeout", 0)
     if not isinstance(drain_timeout, Real):
-        yield "drain_timeout", f"{drain_timeout!r} is no number of seconds{as_seconds(drain_timeout)}"
+        yield "drain_timeout", f"{drain_timeout!r} is no number of seconds{seconds_remedy(drain_timeout)}"
 
 
-def placement_mistakes(d: Declaration, is_transactional: bool, codec: Codec, settings: Settings) -> Iterator[str]:
-    """Return the mistakes in where the handler of `d` runs."""
-    place = place_of(d.handler, d.run_in)
-    if d.jobs_per_process is not None and place != "process":
+def placement_mistakes(
+    declaration: Declaration, is_transactional: bool, codec: Codec, settings: Settings
+) -> Iterator[str]:
+    """Return the mistakes in where the handler of `declaration` runs."""
+    place = run_location_of(declaration.handler, declaration.run_in)
+    if declaration.jobs_per_process is not None and place != "process":
         yield 'jobs_per_process: it replaces child processes, so it needs a `def` function with run_in="process"'
     if place == "loop":
-        if d.run_in is not None:
-            yield f"run_in={d.run_in!r} is for a `def` function; this one is `async def`, and runs in the event loop"
+        if declaration.run_in is not None:
+            yield (
+                f"run_in={declaration.run_in!r} is for a `def` function; this one is `async def`, and runs "
+                "in the event loop"
+            )
         return
-    yield from _no_plain_function(d.handler)
+    yield from _sync_handler_mistakes(declaration.handler)
     if is_transactional and place == "process":
         yield (
             "transactional=True needs an `async def` handler, or a `def` handler in a thread: the transaction's "
             "connection stays with the app, and this one runs in a process"
         )
     limit = settings.threads if place == "thread" else settings.processes
-    if isinstance(limit, int) and isinstance(d.workers, int) and d.workers > limit:
+    if isinstance(limit, int) and isinstance(declaration.workers, int) and declaration.workers > limit:
         option = "threads" if place == "thread" else "processes"
         yield (
-            f"workers: {d.workers} are more than the {limit} {option} that the app may have: raise {option}= of the "
+            f"workers: {declaration.workers} are more than the {limit} {option} that the app may have: raise {option}= "
+            "of the "
             f"App (or `{option}` in the configuration), or ask for fewer workers"
         )
     if place == "process":
-        yield from _process_mistakes(d.handler, codec)
+        yield from _process_mistakes(declaration.handler, codec)
 
 
-def _no_plain_function(handler: Callable[..., Any]) -> Iterator[str]:
+def _sync_handler_mistakes(handler: Callable[..., Any]) -> Iterator[str]:
+    """Yield a mistake if the handler is a generator or wraps an ``async def``, because a call would not run
+    its code.
+    """
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         yield "a handler is an `async def` function or a plain `def`; this one is a generator, and would never run"
     elif is_async(inspect.unwrap(handler)):
@@ -87,6 +98,7 @@ def _no_plain_function(handler: Callable[..., Any]) -> Iterator[str]:
 
 
 def _process_mistakes(handler: Callable[..., Any], codec: Codec) -> Iterator[str]:
+    """Yield the reasons why the handler cannot run in a child process."""
     if sys.platform == "win32":
         yield 'run_in="process": not on Windows'
     if (mistake := import_mistake(handler)) is not None:
@@ -97,47 +109,57 @@ def _process_mistakes(handler: Callable[..., Any], codec: Codec) -> Iterator[str
         yield f'run_in="process": the body is decoded there, and the codec cannot be pickled: {error}'
 
 
-def actual_place(d: Declaration) -> Place:
-    """Return where the handler of `d` runs. A child process cannot see the transaction of a test. So Django's tests
-    get one only where a timeout has to kill it, and other blocking tests get none."""
-    place = place_of(d.handler, d.run_in)
+def actual_place(declaration: Declaration) -> RunLocation:
+    """Return where the handler really runs, which in tests may be a thread instead of a process.
+
+    A child process cannot see the transaction of a test. So Django's tests get a process only where a timeout has to
+    kill it, and other blocking tests get none.
+    """
+    place = run_location_of(declaration.handler, declaration.run_in)
     if place != "process":
         return place
     if under_django_tests():
-        return "thread" if d.timeout is None else "process"
-    return "process" if HOST.get() is None else "thread"
+        return "thread" if declaration.timeout is None else "process"
+    return "process" if SYNC_TEST_THREAD.get() is None else "thread"
 
 
-def run_elsewhere(offload: Offload, d: Declaration, codec: Codec, compiled: Compiled, orm: bool) -> None:
-    """Run the handler of `d` in a thread or a process, if it belongs there. `orm`: it uses an ORM's transaction."""
-    handler = compiled.provided or d.handler
-    place = actual_place(d)
+def place_handler(offload: Offload, declaration: Declaration, codec: Codec, compiled: Compiled, uses_orm: bool) -> None:
+    """Make `compiled` call the handler in its place: the event loop, a thread or a process.
+
+    `uses_orm` says that the handler uses an ORM's transaction.
+    """
+    handler = compiled.provided or declaration.handler
+    place = actual_place(declaration)
     if place == "thread" and compiled.provided is None:
-        handler = looking_from_thread(handler)
-    if orm:
-        handler = on_loan(handler)
+        handler = with_lease_check_in_thread(handler)
+    if uses_orm:
+        handler = run_on_loan(handler)
     if place == "loop":
         compiled.call_instead(handler)
     elif place == "thread":
         # A shared transaction must not wait for a thread, because all threads may be waiting for its locks.
-        compiled.call_instead(offload.in_thread(handler, d.where, limited=d.commit is None))
+        compiled.call_instead(offload.in_thread(handler, declaration.where, limited=declaration.commit is None))
     else:
-        compiled.call_instead(offload.in_process(_target_of(d, codec, compiled), d.workers))
+        compiled.call_instead(offload.in_process(_process_target(declaration, codec, compiled), declaration.workers))
 
 
-def _target_of(d: Declaration, codec: Codec, compiled: Compiled) -> Target:
-    raw = compiled.raw_body
+def _process_target(declaration: Declaration, codec: Codec, compiled: Compiled) -> Target:
+    """Return what a child process needs to import the handler and to decode its body."""
+    body_parameter = compiled.raw_body
     position = None
-    if raw is not None and signature_of(d.handler).parameters[raw].kind is not inspect.Parameter.KEYWORD_ONLY:
-        position = list(compiled.arguments).index(raw)
+    if (
+        body_parameter is not None
+        and signature_of(declaration.handler).parameters[body_parameter].kind is not inspect.Parameter.KEYWORD_ONLY
+    ):
+        position = list(compiled.arguments).index(body_parameter)
     return Target(
-        where=d.where,
-        module=d.handler.__module__,
-        name=d.handler.__qualname__,
-        codec=None if raw is None else codec,
-        body=raw,
+        where=declaration.where,
+        module=declaration.handler.__module__,
+        name=declaration.handler.__qualname__,
+        codec=None if body_parameter is None else codec,
+        body=body_parameter,
         position=position,
-        jobs_per_process=d.jobs_per_process,
+        jobs_per_process=declaration.jobs_per_process,
     )
 
 
@@ -151,10 +173,10 @@ def import_mistake(handler: Callable[..., Any]) -> str | None:
         return "a lambda has no name to import: write a function at module level"
     if "<locals>" in name:
         return f"{name} is defined inside a function: move it to module level"
-    found: Any = sys.modules.get(module)
+    imported: Any = sys.modules.get(module)
     for part in name.split("."):
-        found = getattr(found, part, None)
-    if found is not handler:
+        imported = getattr(imported, part, None)
+    if imported is not handler:
         return f"{module}.{name} is something else (a decorator above @subscriber, or a method?)"
     if module == "__main__" and not _main_can_be_imported():
         return f"{name} is defined in an interactive session or a package's __main__: move it to a module"
@@ -169,24 +191,26 @@ def _main_can_be_imported() -> bool:
     return not f".{getattr(spec, 'name', '')}".endswith(".__main__")
 
 
-def parameter_mistake(place: Place, name: str, kind: type, what: str) -> str | None:
-    """Return why a handler in `place` cannot have the parameter `name`, or None. `what` is its kind: "publisher",
-    "transaction", "state", "injected", "message", or the base class of a session."""
-    if what == "publisher":
-        return _publisher_mistake(place, name, kind)
-    if what in ("AsyncSession", "Session") and (what == "AsyncSession") != (place == "loop"):
+def parameter_mistake(place: RunLocation, name: str, cls: type, category: str) -> str | None:
+    """Return why a handler in `place` cannot have the parameter `name` of the class `cls`, or None.
+
+    `category` is "publisher", "transaction", "state", "injected", "message", or the name of a session's base class.
+    """
+    if category == "publisher":
+        return _publisher_mistake(place, name, cls)
+    if category in ("AsyncSession", "Session") and (category == "AsyncSession") != (place == "loop"):
         return f"parameter {name!r}: an `async def` handler takes an AsyncSession, and a `def` handler a Session"
-    if what == "transaction" and place != "loop":
+    if category == "transaction" and place != "loop":
         return (
             f"parameter {name!r}: a transaction's connection belongs to the event loop; a handler that takes it is "
             "`async def`, and a `def` handler takes a Session of SQLAlchemy"
         )
-    if what == "injected" and place == "process":
+    if category == "injected" and place == "process":
         return (
             f"parameter {name!r}: what is injected stays in the app's own process; let the handler's module open what "
             "it needs"
         )
-    if what == "state" and place == "process":
+    if category == "state" and place == "process":
         return (
             f"parameter {name!r}: what the lifespan yielded stays in the app's own process; let the handler's module "
             "open what it needs"
@@ -194,19 +218,19 @@ def parameter_mistake(place: Place, name: str, kind: type, what: str) -> str | N
     return None
 
 
-def _publisher_mistake(place: Place, name: str, kind: type) -> str | None:
+def _publisher_mistake(place: RunLocation, name: str, cls: type) -> str | None:
     if place == "process":
         return f"parameter {name!r}: a handler in a process cannot publish; let it return the value, or use a SyncApp"
-    if place == "thread" and issubclass(kind, Publisher):
+    if place == "thread" and issubclass(cls, Publisher):
         return f"parameter {name!r}: a `def` handler cannot await a Publisher; take a SyncPublisher"
-    if place == "loop" and issubclass(kind, SyncPublisher):
+    if place == "loop" and issubclass(cls, SyncPublisher):
         return (
             f"parameter {name!r}: a SyncPublisher would block the event loop; an `async def` handler takes a Publisher"
         )
     return None
 
 
-def plain(message: Message) -> Message:
+def portable_message(message: Message) -> Message:
     """Return `message` without its broker's own fields, so that it can be sent to another process."""
     return Message(
         name=message.name,

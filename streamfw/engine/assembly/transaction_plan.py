@@ -1,4 +1,8 @@
-"""Decides in which database a handler writes, and what stops a duplicate. `plan_transaction` has the table."""
+"""Decides in which database a handler writes, and what stops a duplicate. `plan_transaction` has the table.
+
+The app's *store* is the database that keeps state for subscribers on any broker. An *inbox* marks the ids of handled
+messages. A *stamp* identifies a publish that an outbox or `Tracked` may send twice.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ NO_TRANSACTION: Final = TransactionPlan()
 
 
 def plan_transaction(
-    d: Declaration,
+    declaration: Declaration,
     setting: bool | None,
     capabilities: Capabilities,
     brokers: Mapping[str, Broker],
@@ -57,11 +61,12 @@ def plan_transaction(
     middleware: Sequence[object],
     orm_in: Callable[[str], Orm | None],
 ) -> TransactionPlan:
-    """Return the plan for a subscriber, without I/O. `capabilities` are those of its source.
+    """Return the plan for a subscriber, without I/O. `capabilities` are those of its source, `setting` is
+    ``transactional`` in the configuration, and `orm_in` returns the ORM that runs the transactions of a database.
 
     "Own" is the broker that the subscriber reads from. A source *can settle* in a transaction if it is a queue or table
-    of a database, or a topic of Kafka. RabbitMQ, Redis, NATS, memory, the WAL and `Shared` cannot. In a
-    `TestApp`, memory can if the test supplies the transaction. The first match applies:
+    of a database, or a topic of Kafka. RabbitMQ, Redis, NATS, memory, the WAL and `Shared` cannot. In a `TestApp`,
+    memory can if the test supplies the transaction. The first match applies:
 
         transactional=   situation                                    database   settles   deduplication
         --------------   ------------------------------------------   --------   -------   -------------
@@ -91,25 +96,26 @@ def plan_transaction(
         the store's name   True          yes
         another name       own's name    yes
     """
-    database = requested_database(d, setting)
-    if database is None or is_broadcast(d.name):
+    database = requested_database(declaration, setting)
+    if database is None or is_broadcast(declaration.name):
         return TransactionPlan(setting=setting)
 
-    has_name = isinstance(d.transactional, str)
-    overrides_name = has_name and d.transactional != database
-    counts_as_true = not has_name or (overrides_name and d.transactional == store)
-    requires_inbox = d.letters_of is not None
-    if counts_as_true and store is not None and _belongs_in_store(d, capabilities, brokers, store):
+    names_database = isinstance(declaration.transactional, str)
+    overrides_name = names_database and declaration.transactional != database
+    counts_as_true = not names_database or (overrides_name and declaration.transactional == store)
+    requires_inbox = declaration.letters_of is not None
+    if counts_as_true and store is not None and _belongs_in_store(declaration, capabilities, brokers, store):
         database = store
         requires_inbox = True
 
     orm = orm_in(database)
-    if requires_inbox or database != d.broker:
+    if requires_inbox or database != declaration.broker:
         settles = False
     elif orm is not None and isinstance(brokers[database], SimulatedDatabase):
         settles = False  # the ORM has a real database, but the messages are in memory
     else:
-        settles = counts_as_true or capabilities.transactions  # `unhonoured` refuses True if the source cannot settle
+        # `unsupported_options` refuses True if the source cannot settle.
+        settles = counts_as_true or capabilities.transactions
     settles_in_sql = settles and brokers[database].offers(SqlStore)
 
     deduplication: Literal["inbox", "stamps"] | None = None
@@ -123,22 +129,26 @@ def plan_transaction(
         settles=settles,
         deduplication=deduplication,
         requires_inbox=requires_inbox,
-        commits=_commits(d, can_chain=settles_in_sql and orm is None),
+        commits=_commit_mode(declaration, can_chain=settles_in_sql and orm is None),
         orm=orm,
         setting=setting,
-        warning=_override_warning(d, database, requires_inbox) if overrides_name else None,
+        warning=_override_warning(declaration, database, requires_inbox) if overrides_name else None,
     )
 
 
-def requested_database(d: Declaration, setting: bool | None) -> str | None:
+def requested_database(declaration: Declaration, setting: bool | None) -> str | None:
     """Return the database that the option and the setting ask for, before the store is considered."""
-    option = d.transactional
+    option = declaration.transactional
     if setting is not None:
         option = setting
-    elif d.switch is not None and not d.switch.sets_transactional and not is_broadcast(d.name):
-        option = any(map(needs_transaction, d.per_handler()))  # a case takes a session or a connection
+    elif (
+        declaration.switch is not None
+        and not declaration.switch.sets_transactional
+        and not is_broadcast(declaration.name)
+    ):
+        option = any(map(needs_transaction, declaration.per_handler()))  # a case takes a session or a connection
     if option is True:
-        return d.broker_name
+        return declaration.broker_name
     return option or None
 
 
@@ -147,12 +157,19 @@ def has_own_data(broker: str, brokers: Mapping[str, Broker]) -> bool:
     return broker != "default" and broker in brokers and brokers[broker].offers(SqlStore)
 
 
-def _belongs_in_store(d: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str) -> bool:
-    own = brokers[d.broker]
-    lacks_connection = isinstance(own, SimulatedDatabase) and not has_test_transaction(own)
+def _belongs_in_store(
+    declaration: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str
+) -> bool:
+    """Return whether ``transactional=True`` means the store, and not the broker that the subscriber reads from."""
+    broker = brokers[declaration.broker]
+    lacks_connection = isinstance(broker, SimulatedDatabase) and not has_test_transaction(broker)
     if not capabilities.transactions or lacks_connection:
         return True
-    is_beside_its_data = d.broker == store or has_own_data(d.broker, brokers) or isinstance(d.source, QueueTable)
+    is_beside_its_data = (
+        declaration.broker == store
+        or has_own_data(declaration.broker, brokers)
+        or isinstance(declaration.source, QueueTable)
+    )
     return not is_beside_its_data
 
 
@@ -161,18 +178,23 @@ def _has_transactional_inbox(middleware: Sequence[object], database: str) -> boo
     return any(inbox._mode_among(middleware, database, is_required=False) == "transactional" for inbox in inboxes)
 
 
-def _commits(d: Declaration, can_chain: bool) -> Literal["separate", "shared", "chained"]:
-    if d.commit:
+def _commit_mode(declaration: Declaration, can_chain: bool) -> Literal["separate", "shared", "chained"]:
+    if declaration.commit:
         return "shared"
-    # With these, the next message may not begin at once, or its begin would count against this one's timeout.
-    next_may_wait = d.batch or d.ordered_by or d.limit or d.template or d.timeout
+    # With these options, the next message may not start at once, or the BEGIN of its transaction would count against
+    # this message's timeout.
+    next_may_wait = (
+        declaration.batch or declaration.ordered_by or declaration.limit or declaration.template or declaration.timeout
+    )
     return "chained" if can_chain and not next_may_wait else "separate"
 
 
-def _override_warning(d: Declaration, database: str, has_inbox: bool) -> str:
-    place = f"the store {database!r}, with an inbox" if has_inbox else f"{database!r}, the broker of its messages"
-    same = True if has_inbox else database
+def _override_warning(declaration: Declaration, database: str, has_inbox: bool) -> str:
+    """Return the warning that the setting has moved the transaction away from the database that the code names."""
+    location = f"the store {database!r}, with an inbox" if has_inbox else f"{database!r}, the broker of its messages"
+    equivalent = True if has_inbox else database
     return (
-        f"{d.where}: transactional = true in the configuration overrides transactional={d.transactional!r} in the "
-        f"code, so the handler writes in {place}: to keep that, write transactional={same!r} in the code"
+        f"{declaration.where}: transactional = true in the configuration overrides "
+        f"transactional={declaration.transactional!r} in the "
+        f"code, so the handler writes in {location}: to keep that, write transactional={equivalent!r} in the code"
     )

@@ -1,4 +1,8 @@
-"""Opens and closes the broadcasts that a running app listens to on one broker."""
+"""Opens and closes the broadcasts that a running app listens to on one broker.
+
+Each broadcast has one `BroadcastFeed`, which reads it for all listeners in the process. On some brokers, each source of
+a feed has a consumer group of its own. A killed process leaves its groups behind, so a periodic *sweep* removes them.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +16,29 @@ from functools import cache, partial
 from typing import Final, cast
 
 from streamfw.broker import Broker, Connection, Health, Source, Subscription
-from streamfw.contracts.broadcasts import BROADCAST_PREFIX, Broadcasts, ListenerGroups, lack_of
-from streamfw.contracts.supervisor import Supervisor, supervisor_of, within
+from streamfw.contracts.broadcasts import BROADCAST_PREFIX, Broadcasts, ListenerGroups, broadcast_refusal
+from streamfw.contracts.supervisor import Supervisor, supervisor_of, with_timeout
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import BrokerError, NotRunning, Unsupported
 from streamfw.message import Message
 from streamfw.util.conversions import id_text
 
-from .buffer import Buffer
-from .feed import Feed
+from .buffer import ListenerBuffer
+from .feed import BroadcastFeed
 from .readers import HandlerSource, Listener
 
 logger = logging.getLogger("streamfw")
-SWEEP = 60.0  # seconds between two searches for the groups of killed processes
-ABANDONED = 300.0  # seconds; a source notes once per minute that its group is read
-_PATIENCE: Final = 3.0  # seconds for tidying up, when the server may be away
-_FOR_HANDLER: Final = 10_000  # messages
+SWEEP_INTERVAL = 60.0  # seconds between two searches for the groups of killed processes
+ABANDONED_AFTER = 300.0  # seconds; a source records once per minute that its group is being read
+_CLEANUP_TIMEOUT: Final = 3.0  # seconds; the server may be unreachable
+_HANDLER_BUFFER_SIZE: Final = 10_000  # messages
 
 
-class Hub:
+class BroadcastHub:
     """The feeds of one broker. Each stays open until `close`, because listeners come and go with every websocket.
 
-    `subscribed`: the names of the app's handlers on this broker. `failed` is called with an error that ends a feed.
+    `subscribed`: the names that the app's handlers subscribe to on this broker. `on_failure` is called with an error
+    that ends a feed.
     """
 
     def __init__(
@@ -42,32 +47,36 @@ class Hub:
         connection: Callable[[], Connection],
         path: PublishPath,
         subscribed: set[str],
-        failed: Callable[[BaseException], None],
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         self._broker = broker
+        # Whether listeners leave groups on the server.
         self._has_groups = issubclass(broker.connection_type or object, ListenerGroups)
         self._connection = connection
-        self._published = path.preparer.broadcasts
+        self._published = path.preparer.broadcasts  # what the app has published to broadcasts
         self._decoder = cache(path.codec.decoder)
-        self._subscribed = subscribed
-        self._failed = failed
-        self._feeds: dict[str, Feed] = {}
+        self._subscribed_names = subscribed
+        self._on_failure = on_failure
+        self._feeds: dict[str, BroadcastFeed] = {}  # by the name of the broadcast
+        # A subscription that is opened again was paused, and may have missed messages.
         self._opened_before: set[Subscription] = set()
         self._context = copy_context()  # a feed must not inherit the transaction of its first listener
-        self._closed = False
-        supervisor_of(self).on_failure(failed)
+        self._is_closed = False  # whether `close` was called
+        supervisor_of(self).on_failure(on_failure)
 
     @asynccontextmanager
-    async def listen(self, name: str, kind: object, key: object, most: int) -> AsyncIterator[AsyncIterator[object]]:
-        """See `App.listen`."""
+    async def listen(
+        self, name: str, body_type: object, key: object, buffer_size: int
+    ) -> AsyncIterator[AsyncIterator[object]]:
+        """Yield an iterator over the messages of a broadcast, from now until the block ends. See `App.listen`."""
         key = id_text(key)
         if key is not None and not isinstance(key, str):
             raise ValueError(f"key={key!r}: text, or None for all keys; write key=str(..)")
-        if type(most) is not int or most < 1:
-            raise ValueError(f"buffer={most!r}: a number of messages, at least 1")
-        buffer = Buffer(key, most)
-        listener = Listener(name, buffer, None if kind is Message else self._decoder(kind))
-        feed = self._feed(name)
+        if type(buffer_size) is not int or buffer_size < 1:
+            raise ValueError(f"buffer={buffer_size!r}: a number of messages, at least 1")
+        buffer = ListenerBuffer(key, buffer_size)
+        listener = Listener(name, buffer, None if body_type is Message else self._decoder(body_type))
+        feed = self._feed_for(name)
         await feed.add(buffer)
         try:
             yield listener
@@ -76,43 +85,48 @@ class Hub:
 
     async def open(self, subscription: Subscription) -> Source:
         """Open the source of a handler, as `Connection.open` does."""
-        buffer = Buffer(None, _FOR_HANDLER, subscription.max_bytes)
-        feed = self._feed(subscription.name)
+        buffer = ListenerBuffer(None, _HANDLER_BUFFER_SIZE, subscription.max_bytes)
+        feed = self._feed_for(subscription.name)
         await feed.add(buffer)
         if subscription in self._opened_before:
-            buffer.restart("it was paused")
+            buffer.reset("it was paused")
         self._opened_before.add(subscription)
         return HandlerSource(feed, buffer, subscription.ordered_by is not None)
 
-    def _feed(self, name: str) -> Feed:
-        if self._closed:
+    def _feed_for(self, name: str) -> BroadcastFeed:
+        """Return the feed of a broadcast. Start one if there is none, or if the last one could not be opened."""
+        if self._is_closed:
             raise NotRunning(f"the app is ending, so nobody can listen to {name!r}")
-        if name in self._feeds and self._feeds[name].refusal is None:
+        if name in self._feeds and self._feeds[name].open_error is None:
             return self._feeds[name]
-        if lack := lack_of(self._broker):
-            raise Unsupported(lack)
-        if (plain := name.removeprefix(BROADCAST_PREFIX)) not in self._subscribed:
-            self._published.namesakes.add(plain)
-        self._feeds[name] = self._context.run(Feed, name, partial(self._source, name), supervisor_of(self).child())
+        if unsupported := broadcast_refusal(self._broker):
+            raise Unsupported(unsupported)
+        if (plain_name := name.removeprefix(BROADCAST_PREFIX)) not in self._subscribed_names:
+            self._published.namesakes.add(plain_name)
+        self._feeds[name] = self._context.run(
+            BroadcastFeed, name, partial(self._open_source, name), supervisor_of(self).child()
+        )
         return self._feeds[name]
 
     @asynccontextmanager
-    async def _source(self, name: str) -> AsyncIterator[Source]:
+    async def _open_source(self, name: str) -> AsyncIterator[Source]:
+        """Open a source for a broadcast in a new group of its own, and remove that group afterwards."""
         group = f"listener-{os.urandom(8).hex()}"
-        await self._tidy("")  # a first group would get the messages that another client has stored without a group
+        # A first group would get the messages that another client has stored without a group.
+        await self._remove_groups("")
         source = await cast(Broadcasts, self._connection()).open_broadcast(Subscription(name, group))
-        supervisor_of(source).on_failure(self._failed)
+        supervisor_of(source).on_failure(self._on_failure)
         try:
             yield source
         finally:
             await source.close()
-            await supervisor_of(source).close(_PATIENCE)
-            await self._tidy(group)
+            await supervisor_of(source).close(_CLEANUP_TIMEOUT)
+            await self._remove_groups(group)
 
     def health(self) -> Health:
         """Return the first problem of a feed. Thread-safe."""
-        found = [feed.health() for feed in list(self._feeds.values())]
-        return next((health for health in found if not health.ok), Health(True))
+        reports = [feed.health() for feed in list(self._feeds.values())]
+        return next((health for health in reports if not health.ok), Health(True))
 
     def dropped(self) -> dict[str, int]:
         """Return how many messages slow listeners have lost, by the name of the broadcast. Thread-safe."""
@@ -121,25 +135,31 @@ class Hub:
     def start_sweeping(self, tasks: Supervisor) -> None:
         """Remove the groups of killed processes until `tasks` ends. There may be no listener left to do that."""
         if self._has_groups and not self._broker.process_local:
-            tasks.child().repeat("removing abandoned listeners", self._sweep, SWEEP, first=SWEEP)
+            tasks.child().repeat("removing abandoned listeners", self._sweep, SWEEP_INTERVAL, first=SWEEP_INTERVAL)
 
     async def _sweep(self) -> None:
-        if self._feeds or self._subscribed or self._published.any:
-            await cast(ListenerGroups, self._connection()).remove_listeners("", ABANDONED)
+        if self._feeds or self._subscribed_names or self._published.has_published:
+            await cast(ListenerGroups, self._connection()).remove_listeners("", ABANDONED_AFTER)
 
-    async def _tidy(self, group: str) -> None:
+    async def _remove_groups(self, group: str) -> None:
+        """Remove `group`, unless it is empty text, and the groups of killed processes.
+
+        A failure is left to a later sweep.
+        """
         if not self._has_groups:
             return
         try:
-            await within(_PATIENCE, cast(ListenerGroups, self._connection()).remove_listeners(group, ABANDONED))
+            await with_timeout(
+                _CLEANUP_TIMEOUT, cast(ListenerGroups, self._connection()).remove_listeners(group, ABANDONED_AFTER)
+            )
         except BrokerError as error:
             logger.debug("former listeners are left to a later sweep: %s", error)
 
     async def close(self) -> None:
         """End all listeners. Calling it again does nothing."""
-        if self._closed:
+        if self._is_closed:
             return
-        self._closed = True
+        self._is_closed = True
         await asyncio.gather(*(feed.close() for feed in self._feeds.values()))
-        if self._published.any and not self._feeds:  # a short program never reaches the periodic sweep
-            await self._tidy("")
+        if self._published.has_published and not self._feeds:  # a short program never reaches the periodic sweep
+            await self._remove_groups("")

@@ -1,4 +1,4 @@
-"""The two readers of a buffer: the iterator of `App.listen`, and the source of a handler."""
+"""The two readers of a broadcast's buffer: the iterator of `App.listen`, and the source of a subscriber."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from streamfw.broker import Delivery, Health, Settlement, Source
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import MessagesMissed, SettleError
 from streamfw.message import Headers, Message
-from streamfw.util.seldom import Seldom
+from streamfw.util.seldom import LogThrottle
 
-from .buffer import Buffer
-from .feed import Feed
+from .buffer import ListenerBuffer
+from .feed import BroadcastFeed
 
 logger = logging.getLogger("streamfw")
 
 
 class Listener(AsyncIterator[object]):
-    """See `App.listen`. Unlike a generator, it can continue after an error or a cancellation.
+    """The iterator that `App.listen` yields. Unlike a generator, it can continue after an error or a cancellation.
 
-    Without `decode`, it gives whole messages.
+    It raises `MessagesMissed` where messages may be missing. Without `decode`, it yields whole messages.
     """
 
-    def __init__(self, name: str, buffer: Buffer, decode: Callable[[bytes], object] | None) -> None:
+    def __init__(self, name: str, buffer: ListenerBuffer, decode: Callable[[bytes], object] | None) -> None:
         self._name = name
         self._buffer = buffer
         self._decode = decode
@@ -31,7 +31,7 @@ class Listener(AsyncIterator[object]):
     async def __anext__(self) -> object:
         buffer = self._buffer
         await buffer.wait()
-        if buffer.ended:
+        if buffer.is_closed:
             raise StopAsyncIteration
         if gap := buffer.gap:
             buffer.gap = None
@@ -54,7 +54,10 @@ class BroadcastDelivery(Delivery, gc=False, kw_only=True):
 
     @staticmethod
     def decode_headers(raw: Message) -> Headers:
-        """`raw_headers` is the original, which knows the format of its broker."""
+        """Return the headers of the original message.
+
+        `raw_headers` holds that original, which knows its broker's format.
+        """
         return raw.headers
 
 
@@ -73,26 +76,29 @@ def _copy_of(message: Message, lane: str | None) -> BroadcastDelivery:
 
 
 class HandlerSource(Source):
-    """See `Source`. The feed has acknowledged its messages already."""
+    """The source of a subscriber to a broadcast. It reads a buffer that the feed fills.
+
+    The feed has acknowledged the messages already, so there is nothing to settle.
+    """
 
     knows_backlog = True
 
-    def __init__(self, feed: Feed, buffer: Buffer, is_ordered: bool) -> None:
+    def __init__(self, feed: BroadcastFeed, buffer: ListenerBuffer, is_ordered: bool) -> None:
         self._feed = feed
         self._buffer = buffer
         self._is_ordered = is_ordered
-        self._seldom = Seldom()
+        self._log_throttle = LogThrottle()
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
+        """Wait for messages, and return them. After a possible loss, log it and set `after_gap` on the first one."""
         buffer = self._buffer
         after_gap = False
-        while not buffer.ended:
+        while not buffer.is_closed:
             await buffer.wait()
             if buffer.gap:
-                if (ending := self._seldom.note("gap")) is not None:
+                if (log_suffix := self._log_throttle.record("gap")) is not None:
                     logger.warning(
-                        "a handler of %r may have missed messages: %s %s", self._feed.name, buffer.gap, ending
+                        "a handler of %r may have missed messages: %s %s", self._feed.name, buffer.gap, log_suffix
                     )
                 after_gap = True
                 buffer.gap = None
@@ -102,6 +108,7 @@ class HandlerSource(Source):
         return ()
 
     def _take(self, limit: int, max_bytes: int) -> list[BroadcastDelivery]:
+        """Take up to `limit` messages from the buffer, until their bodies reach `max_bytes`. The first always fits."""
         deliveries: list[BroadcastDelivery] = []
         while self._buffer and len(deliveries) < limit and (max_bytes > 0 or not deliveries):
             message = self._buffer.take()

@@ -11,7 +11,7 @@ from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.tracked import Tracked
-from streamfw.outbox.waiting import Waiting
+from streamfw.outbox.waiting import WaitingMessages
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,8 +27,8 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
       message belongs to.
     - `waiting`: keeps delayed and unique messages in the app's store.
     - `stamps`: the broker may be a database, so the outbox gives each publish a stamp.
-    - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker. `trackers`: all
-      of the app.
+    - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker. `trackers`: all such
+      middleware of the app.
     """
 
     broker: str
@@ -38,7 +38,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     strict_names: bool
     outbox: Outbox | None
     origin: Origin
-    waiting: Waiting | None
+    waiting: WaitingMessages | None
     stamps: bool
     tracked: bool
     trackers: Sequence[Tracked] = ()
@@ -49,6 +49,6 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
         return self.tracked or self.outbox is not None
 
     @property
-    def may_be_away(self) -> bool:
+    def may_be_unreachable(self) -> bool:
         """Whether a store takes all messages for the broker, so the app can start while the broker is unreachable."""
         return self.tracked or (self.outbox is not None and self.outbox.always)

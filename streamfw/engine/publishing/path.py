@@ -1,8 +1,8 @@
 """The way of published messages from an app to one broker.
 
-A message is made by the `Preparer`, passes the middleware in the `Transmitter`, and is handed to the transaction,
-outbox or connection that `Targets` chooses. `PublishPath` joins these parts, and keeps the records of jobs in step
-with their messages.
+A message is made by the `MessagePreparer`, passes the middleware in the `Transmitter`, and is handed to the
+transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts, and keeps the records
+of jobs in step with their messages.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from streamfw.codec import Codec
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
-from streamfw.jobs.sending import Sender
+from streamfw.jobs.sending import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
-from streamfw.orm.escapes import may_escape, note_effect, note_using
+from streamfw.orm.escapes import check_effect, check_using, may_escape
 from streamfw.unit_of_work import CURRENT_UNIT
-from streamfw.util.advice import no_seconds
+from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import exact_text, id_text, name_text, seconds_of
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
-from .broadcasting import refusal
-from .cancelling import change_waiting
+from .broadcasting import queue_only_error
+from .cancelling import cancel_or_reschedule
 from .destination import Destination
 from .forwarding import EndDiscarded, Forwarder
-from .preparing import Preparer
+from .preparing import MessagePreparer
 from .refusals import RefusalLog
 from .replies import ReplyInbox
 from .requesting import Requester
-from .targets import Targets
+from .targets import TargetChooser
 from .transmitting import Transmitter
 
 
@@ -47,12 +47,12 @@ class PublishPath:
 
     - `around`: wraps the middleware and the sending, for tracing.
     - `connection`, `inbox`: return the open connection and the reply inbox of a broker, while the app runs.
-    - `caller_transaction`: turns the value of ``using=`` into a transaction that takes messages. It returns None if
-      the value is a handler's own transaction, which a publish joins anyway.
-    - `timed`: some subscriber of the app has a timeout.
+    - `caller_transaction`: turns the value of ``using=`` into a transaction that takes messages. It returns None if the
+      value is a handler's own transaction, which a publish joins anyway.
+    - `has_timeouts`: some subscriber of the app has a timeout.
     - `jobs`: writes the records of the app's jobs. `foreign_jobs`: see `Forwarder`.
 
-    The broker's subscribers share the attribute `reachability`.
+    The broker's subscribers share the attribute `reachability`, which knows whether the broker can be reached.
     """
 
     def __init__(
@@ -65,8 +65,8 @@ class PublishPath:
         connection: Callable[[str], Connection],
         inbox: Callable[[str], ReplyInbox],
         caller_transaction: Callable[[object], UnitOfWork | None],
-        timed: bool,
-        jobs: Sender | None,
+        has_timeouts: bool,
+        jobs: JobSender | None,
         foreign_jobs: EndDiscarded | None,
     ) -> None:
         self.destination = destination
@@ -74,24 +74,28 @@ class PublishPath:
         self.caller_transaction = caller_transaction
         reachability = Reachability()
         self.reachability = reachability
-        preparer = Preparer(destination, codec)
+        preparer = MessagePreparer(destination, codec)
         self.preparer = preparer
-        targets = Targets(destination, connection, reachability)
+        targets = TargetChooser(destination, connection, reachability)
         self._targets = targets
-        self.transmitter = Transmitter(destination, targets, reachability, preparer.check, middleware, around, timed)
+        self.transmitter = Transmitter(
+            destination, targets, reachability, preparer.check, middleware, around, has_timeouts
+        )
         self._jobs = jobs
         self.refusals = RefusalLog(destination.broker)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
-        self.note_publish = targets.note_publish
+        self.note_publish = targets.warn_if_outside_transaction
         self.check = preparer.check
-        self.one_of_many = preparer.one_of_many
+        self.one_of_many = preparer.build_checked
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
         requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
         self.request = requester.request
         self.reply = requester.reply
-        forwarder = Forwarder(destination, targets, self.transmitter.count, jobs, foreign_jobs, preparer.broadcasts)
+        forwarder = Forwarder(
+            destination, targets, self.transmitter.count_results, jobs, foreign_jobs, preparer.broadcasts
+        )
         self.forward = forwarder.forward
 
         self.broker = destination.broker
@@ -101,32 +105,34 @@ class PublishPath:
         self.stamps = destination.stamps
 
     async def publish(
-        self, name: str, payload: object, unheard: bool = False, /, **options: Unpack[PublishOptions]
+        self, name: str, payload: object, allow_unroutable: bool = False, /, **options: Unpack[PublishOptions]
     ) -> str:
         """Publish, and return the message id when the broker has accepted the message. Raises `PublishError`.
 
-        `unheard`, here and below, is `Outgoing.allow_unroutable`.
+        With `allow_unroutable`, here and below, the broker may discard a message that no subscriber would get.
         """
         if type(name) is not str:  # saves a call
             name = name_text(name)
-        if unheard:
-            self._refuse_job(name)
+        if allow_unroutable:
+            self._refuse_unroutable_job(name)
         using = options.pop("using") if "using" in options else None
-        message = self.preparer.message(name, payload, options)
-        message.allow_unroutable |= unheard
+        message = self.preparer.build_message(name, payload, options)
+        message.allow_unroutable |= allow_unroutable
         jobs = self._jobs if self._jobs is not None and name in self._jobs.names else None
         if using is not None:
             message.using = self.caller_transaction(using)
             if jobs is not None:
-                jobs.expect(self, message)
-            if CURRENT_UNIT.get(None) is not None:  # with `using`, only a handler's publish can escape
+                jobs.offer_record(self, message)
+            # With `using`, only a handler's publish can escape, that is, take effect outside of the surrounding
+            # transaction.
+            if CURRENT_UNIT.get(None) is not None:
                 self.note_publish(name, using, message.using)
         elif may_escape():
             self.note_publish(name, using, message.using)
-        began = 0.0 if jobs is None else time.monotonic()
+        started_at = 0.0 if jobs is None else time.monotonic()
         await self.send(message)
         if jobs is not None:
-            await jobs.published(self, [message], began)
+            await jobs.add_published(self, [message], started_at)
         return message.message_id
 
     async def publish_unique(
@@ -137,29 +143,29 @@ class PublishPath:
         if_waiting: IfWaiting,
         window: float | timedelta,
         options: PublishOptions,
-        unheard: bool = False,
+        allow_unroutable: bool = False,
     ) -> Placed:
-        """See `App.publish_unique`."""
+        """Publish a message with a unique key, and return what has become of it. See `App.publish_unique`."""
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if isinstance(name, str) and is_broadcast(name):
-            raise refusal(name, "unique keys")
+            raise queue_only_error(name, "unique keys")
         key = exact_text(id_text(key))
         window = seconds_of(window)
         if not key or not isinstance(key, str):
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
         if type(window) not in (int, float) and not hasattr(window, "__float__"):
-            raise no_seconds("window=", window)
+            raise not_seconds_error("window=", window)
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")
-        if unheard:
-            self._refuse_job(name)
+        if allow_unroutable:
+            self._refuse_unroutable_job(name)
         using = options.pop("using", None)
-        message = self.preparer.message(name, payload, options)
+        message = self.preparer.build_message(name, payload, options)
         message.using = None if using is None else self.caller_transaction(using)
         unique = Unique(key, if_waiting, window)
         message.unique = unique
-        message.allow_unroutable |= unheard
+        message.allow_unroutable |= allow_unroutable
         check_sizes(message)
         self.check(message)
         self.note_publish(name, using, message.using)
@@ -170,8 +176,8 @@ class PublishPath:
         if unique.placed is None:  # a publish middleware has stored the message, or has sent another in its place
             return Placed("new", message.message_id)
         if if_waiting == "reject" and unique.placed.how == "kept":
-            why = f"a message with the unique key {key!r} waits already"
-            raise Duplicate(why, name=name, message_id=unique.placed.message_id)
+            reason = f"a message with the unique key {key!r} waits already"
+            raise Duplicate(reason, name=name, message_id=unique.placed.message_id)
         return unique.placed
 
     async def publish_many(
@@ -180,20 +186,20 @@ class PublishPath:
         payloads: Iterable[Any],
         key_of: Callable[[Any], str | int | UUID | None] | None,
         options: PublishOptions,
-        unheard: bool = False,
+        allow_unroutable: bool = False,
     ) -> list[str | PublishError]:
-        """See `Publisher.publish_many`."""
+        """Publish each payload, and return its message id or its error, in order. See `Publisher.publish_many`."""
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if type(payloads) is not list:  # a list always passes the check, so the call is saved
             check_payloads("publish_many", name, payloads)
-        if unheard:
-            self._refuse_job(name)
+        if allow_unroutable:
+            self._refuse_unroutable_job(name)
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)
-        answers: list[str | PublishError] = []
+        results: list[str | PublishError] = []
         messages: list[Outgoing] = []
-        places: list[int] = []  # for each message, the index of its answer
+        indices: list[int] = []  # for each message, the index of its result
         for payload in payloads:
             if key_of is not None:
                 options["key"] = key_of(payload)
@@ -201,33 +207,35 @@ class PublishPath:
                 message = self.one_of_many(name, payload, options, unit)
             except (Rejected, Unavailable) as error:
                 self.transmitter.count_unsent()
-                answers.append(error)
+                results.append(error)
                 continue
-            message.allow_unroutable |= unheard
-            places.append(len(answers))
-            answers.append(message.message_id)
+            message.allow_unroutable |= allow_unroutable
+            indices.append(len(results))
+            results.append(message.message_id)
             messages.append(message)
         if messages:
             self.note_publish(name, using, unit)
-        began = 0.0 if self._jobs is None else time.monotonic()
-        has_errors = len(messages) < len(answers)
-        for place, answer in zip(places, await self.send_all(messages), strict=True):
-            if answer is not None:
-                answers[place] = answer
+        started_at = 0.0 if self._jobs is None else time.monotonic()
+        has_errors = len(messages) < len(results)
+        for index, failure in zip(indices, await self.send_all(messages), strict=True):
+            if failure is not None:
+                results[index] = failure
                 has_errors = True
         if has_errors:
-            self.refusals.note("publish_many", name, answers)
+            self.refusals.log_errors("publish_many", name, results)
         if messages and self._jobs is not None and name in self._jobs.names:
-            accepted = [one for one, place in zip(messages, places, strict=True) if isinstance(answers[place], str)]
+            accepted = [
+                message for message, index in zip(messages, indices, strict=True) if isinstance(results[index], str)
+            ]
             if accepted:
-                await self._jobs.published(self, accepted, began)
-        return answers
+                await self._jobs.add_published(self, accepted, started_at)
+        return results
 
-    def _refuse_job(self, name: str) -> None:
+    def _refuse_unroutable_job(self, name: str) -> None:
         if self._jobs is not None and name in self._jobs.names:
             raise ValueError(f"allow_unroutable=True: {name!r} is a name of Jobs, and a discarded job never ends")
 
-    async def change(
+    async def cancel_or_reschedule(
         self,
         name: str,
         delay: float | None,
@@ -239,16 +247,18 @@ class PublishPath:
         name = name_text(name)
         message_id = exact_text(id_text(message_id))
         unique_key = exact_text(id_text(unique_key))
-        what = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
+        description = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
         unit = None
         if using is None:
-            note_effect(what)
+            check_effect(description)
         else:
-            note_using(what, using)
-            unit = self.caller_transaction(using) or self._targets.of_handler()
+            check_using(description, using)
+            unit = self.caller_transaction(using) or self._targets.handler_unit()
             if unit is None:
                 raise Unsupported(f"using=: the messages of {self.broker!r} wait outside of the handler's database")
-        found = await change_waiting(self.destination, self._targets, name, delay, message_id, unique_key, unit)
-        if found and delay is None and self._jobs is not None and name in self._jobs.names:
-            await self._jobs.removed(self, name, message_id, unique_key, using)
-        return found
+        was_found = await cancel_or_reschedule(
+            self.destination, self._targets, name, delay, message_id, unique_key, unit
+        )
+        if was_found and delay is None and self._jobs is not None and name in self._jobs.names:
+            await self._jobs.cancel_removed(self, name, message_id, unique_key, using)
+        return was_found

@@ -48,10 +48,10 @@ class Publisher(Generic[T]):
     `request`.
     """
 
-    # While a `TestApp` runs, this may lead a publisher to it.
+    # While a `TestApp` runs, this function may return the test app's path for a publisher.
     _path_in_tests: ClassVar[Callable[[Publisher[Any]], PublishPath | None] | None] = None
 
-    # typing sets the first
+    # `typing` sets ``__orig_class__``.
     __slots__ = (
         "__orig_class__",
         "_declared",
@@ -84,10 +84,11 @@ class Publisher(Generic[T]):
 
     @renamed_argument("outlet", "path")
     def bind(self, path: PublishPath) -> None:
-        """Set where it publishes. The app does that at build."""
+        """Set the path on which this publisher publishes. The app does that at build."""
         self._publish_path = path
 
-    def _bound(self) -> PublishPath:
+    def _bound_path(self) -> PublishPath:
+        """Return the path that takes this publisher's messages. Raises `NotRunning` if it belongs to no app."""
         if Publisher._path_in_tests is not None and (path := Publisher._path_in_tests(self)) is not None:
             return path
         if self._publish_path is None:
@@ -103,7 +104,7 @@ class Publisher(Generic[T]):
         See `PublishOptions`. Concurrent publishes are sent together. Raises `PublishError` or `NotRunning`, and
         `ValueError` or `TypeError` for malformed options.
         """
-        return await self._bound().publish(self.name, payload, self.allow_unroutable, **options)
+        return await self._bound_path().publish(self.name, payload, self.allow_unroutable, **options)
 
     async def publish_many(
         self,
@@ -112,15 +113,15 @@ class Publisher(Generic[T]):
         key_of: Callable[[T], str | int | UUID | None] | None = None,
         **options: Unpack[PublishOptions],
     ) -> list[str | PublishError]:
-        """Publish many payloads together. Return one answer per payload, in order: its message id, or its error.
+        """Publish many payloads together. Return one result per payload, in order: its message id, or its error.
 
-        The error of a single payload is logged and returned, but not raised. So check the answers.
+        The error of a single payload is logged and returned, but not raised. So check the results.
 
         `key_of`: returns the key of a payload. The other options apply to all. Raises `NotRunning`, and `ValueError` or
         `TypeError` for malformed options. If you pass a single dict, text or model as `payloads` by mistake, that is
         logged, and each item that iterating over it gives is published.
         """
-        return await self._bound().publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
+        return await self._bound_path().publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
 
     async def publish_unique(
         self,
@@ -132,7 +133,7 @@ class Publisher(Generic[T]):
         **options: Unpack[PublishOptions],
     ) -> Placed:
         """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
-        return await self._bound().publish_unique(
+        return await self._bound_path().publish_unique(
             self.name, payload, unique_key, if_waiting, window, options, self.allow_unroutable
         )
 
@@ -149,10 +150,10 @@ class Publisher(Generic[T]):
     ) -> object:
         """Publish `payload`, and return the reply of its handler, decoded as `reply`.
 
-        Many requests may wait at the same time. Raises `ReplyTimeout` after `timeout` seconds (a later answer is
-        counted and dropped), `DecodeError`, `PublishError`, and `Unsupported` on brokers without replies.
+        Many requests may wait at the same time. Raises `ReplyTimeout` after `timeout` seconds (a later reply is counted
+        and dropped), `DecodeError`, `PublishError`, and `Unsupported` on brokers without replies.
         """
-        return await self._bound().request(self.name, payload, reply, timeout, **options)
+        return await self._bound_path().request(self.name, payload, reply, timeout, **options)
 
     def __repr__(self) -> str:
         return f"Publisher({self.name!r}, broker={self.broker!r})"

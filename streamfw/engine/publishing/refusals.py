@@ -1,15 +1,15 @@
-"""Logs the errors that `publish_many` and `forward` return, because their caller may never look at them."""
+"""Logs the errors that `publish_many` and `forward` return, because their caller may never check them."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
 
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.errors import PublishError
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.printable import one_line
-from streamfw.util.seldom import Seldom
+from streamfw.util.seldom import LogThrottle
 
 logger = logging.getLogger("streamfw")
 
@@ -19,19 +19,19 @@ class RefusalLog:
 
     def __init__(self, broker: str) -> None:
         self._broker = broker
-        self._seldom = Seldom()
+        self._throttle = LogThrottle()
 
-    def note(self, method: str, name: str, answers: Sequence[str | PublishError | None]) -> None:
-        """Log the errors among the `answers` that one call of `method` has for the messages to `name`."""
-        slot = SLOT.get(None)
-        subscriber = "" if slot is None else slot.subscriber
+    def log_errors(self, method: str, name: str, results: Sequence[str | PublishError | None]) -> None:
+        """Log the errors among the `results` of one call of `method`, which has published to `name`."""
+        worker = CURRENT_WORKER.get(None)
+        subscriber = "" if worker is None else worker.subscriber
         shown_name = f"{name!r:.300}"
         by_type: dict[str, list[PublishError]] = {}
-        for answer in answers:
-            if answer is not None and not isinstance(answer, str):
-                by_type.setdefault(type(answer).__qualname__, []).append(answer)
+        for result in results:
+            if result is not None and not isinstance(result, str):
+                by_type.setdefault(type(result).__qualname__, []).append(result)
         for error_type, errors in by_type.items():
-            if (ending := self._seldom.note((subscriber, method, shown_name, error_type), len(errors))) is None:
+            if (suffix := self._throttle.record((subscriber, method, shown_name, error_type), len(errors))) is None:
                 continue
             fields = {"error_type": error_type}
             if subscriber:
@@ -44,8 +44,8 @@ class RefusalLog:
                 shown_name,
                 self._broker,
                 len(errors),
-                len(answers),
+                len(results),
                 one_line(summary_of(errors[0])),
-                ending,
+                suffix,
                 extra=fields,
             )

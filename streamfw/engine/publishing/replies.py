@@ -1,4 +1,4 @@
-"""Requests and their replies.
+"""The inbox in which an app receives replies, and the layer that sends a handler's result as a reply.
 
 Theory of operation
     For its first request on a broker, an app opens an inbox: an ordinary subscription with a unique name. A request is
@@ -7,7 +7,8 @@ Theory of operation
     the broker does not store them for an inbox that is gone.
 
     On a log, the inboxes of many processes read one address (`SharedAddress`). Then a request also names its inbox in
-    the header `INBOX`, and the reply repeats it. A reply without that header is matched by its correlation id alone.
+    the header `INBOX_HEADER`, and the reply repeats it. A reply without that header is matched by its correlation id
+    alone.
 """
 
 from __future__ import annotations
@@ -25,21 +26,22 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
 from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import CORRELATION_ID, NO_HEADERS, REPLY_TO, Headers, Message, Outgoing, new_message_id
 from streamfw.observe.logs import about
 from streamfw.outcome.policy import Policy
 from streamfw.outcome.reading import is_value
-from streamfw.util.seldom import Seldom
+from streamfw.util.seldom import LogThrottle
 from streamfw.vocabulary.middleware import Call
 
-from .broadcasting import refusal
+from .broadcasting import queue_only_error
 
 logger = logging.getLogger("streamfw")
-GROUP = "replies"
-INBOX = "streamfw-reply-inbox"
-_TEMPORARY = (REPLY_PREFIX, "amq.")  # addresses that end with their requester: ours, and those that RabbitMQ names
+REPLY_GROUP = "replies"
+INBOX_HEADER = "streamfw-reply-inbox"
+# Addresses that end with their requester: ours, and those that RabbitMQ names.
+_TEMPORARY_PREFIXES = (REPLY_PREFIX, "amq.")
 
 
 @runtime_checkable
@@ -50,7 +52,11 @@ class SharedAddress(Protocol):
 
 
 class ReplyInbox:
-    """The reply inbox of one app on one `broker`. `late` counts replies after their deadline."""
+    """The reply inbox of one app on one `broker`. It matches each reply with the request that waits for it.
+
+    `member` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
+    subscription.
+    """
 
     def __init__(
         self,
@@ -58,7 +64,7 @@ class ReplyInbox:
         connection: Connection,
         capabilities: Capabilities,
         member: str,
-        failed: Callable[[BaseException], None],
+        on_failure: Callable[[BaseException], None],
         reachability: Reachability,
         solo: Solo,
     ) -> None:
@@ -66,56 +72,58 @@ class ReplyInbox:
         self._solo = solo
         self.broker = broker
         self.address = f"{REPLY_PREFIX}{member}"
-        self.late = 0
-        self._member = member.encode()
-        self._route = {REPLY_TO: self.address}  # the headers that lead a reply here
+        self.late_replies = 0  # the number of replies that came after their deadline
+        self._inbox_id = member.encode()
+        self._reply_headers = {REPLY_TO: self.address}  # the headers that lead a reply here
         self._connection = connection
         self._capabilities = capabilities
-        self._failed = failed
-        self._waiting: dict[str, asyncio.Future[Message]] = {}
-        self._opening = asyncio.Lock()
-        self._pump: Pump | None = None
-        self._closed = False
+        self._on_failure = on_failure
+        self._pending_replies: dict[str, asyncio.Future[Message]] = {}  # by correlation id
+        self._open_lock = asyncio.Lock()
+        self._pump: Pump | None = None  # runs the inbox's subscription, from the first request on
+        self._closed = False  # no further request may open the inbox
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """The number of waiting requests."""
-        return len(self._waiting)
+        return len(self._pending_replies)
 
-    async def ask(
+    async def request(
         self, send: Callable[[Outgoing], Awaitable[object]], message: Outgoing, timeout: float, where: str
     ) -> Message:
         """Publish `message` with `send` and return its reply. Raises `ReplyTimeout` after `timeout` seconds,
         `PublishError`, `BrokerError` if the reply was lost with the connection, or `Unsupported` on brokers without
         replies."""
         if is_broadcast(message.name):
-            raise refusal(message.name, "replies", message.message_id)
+            raise queue_only_error(message.name, "replies", message.message_id)
         self._solo.note_request()
-        await self._open()
-        identity = message.headers.get(CORRELATION_ID) or new_message_id()
-        if identity in self._waiting:
-            raise ValueError(f"correlation_id={identity!r}: a request with it is in flight")
-        message.headers = message.headers.merged({**self._route, CORRELATION_ID: identity})
+        await self._ensure_open()
+        correlation_id = message.headers.get(CORRELATION_ID) or new_message_id()
+        if correlation_id in self._pending_replies:
+            raise ValueError(f"correlation_id={correlation_id!r}: a request with it is in flight")
+        message.headers = message.headers.merged({**self._reply_headers, CORRELATION_ID: correlation_id})
         loop = asyncio.get_running_loop()
         reply: asyncio.Future[Message] = loop.create_future()
-        self._waiting[identity] = reply
+        self._pending_replies[correlation_id] = reply
         timer = loop.call_later(timeout, self._expire, reply, f"{where} was not answered within {timeout:g} s")
         try:
             await send(message)
             return await reply
         finally:
             timer.cancel()
-            self._waiting.pop(identity, None)
+            self._pending_replies.pop(correlation_id, None)
             if reply.done() and not reply.cancelled():
-                reply.exception()  # read it, because it may have expired while the publish failed
+                reply.exception()  # retrieve it, because it may have expired while the publish failed
 
     @staticmethod
     def _expire(reply: asyncio.Future[Message], text: str) -> None:
+        """Fail a request whose timeout is over."""
         if not reply.done():
             reply.set_exception(ReplyTimeout(text))
 
-    async def _open(self) -> None:
-        async with self._opening:
+    async def _ensure_open(self) -> None:
+        """Subscribe to the inbox, unless that was done before. Raises `NotRunning` or `Unsupported`."""
+        async with self._open_lock:
             if self._closed:
                 raise NotRunning("the app is ending, so no reply could come")
             if self._pump is not None:
@@ -125,96 +133,100 @@ class ReplyInbox:
                     f"request(): broker {self.broker!r} has no replies; publish the answer to a name of its own, "
                     "or send requests over another broker"
                 )
-            # With an owner if possible, because the owner's lease shows others that the inbox is alive.
+            # Ordered if possible, because the inbox then has an owner, whose lease shows others that it is alive.
             order: Order | None = "key" if "key" in self._capabilities.ordered_by else None
-            subscription = Subscription(self.address, GROUP, ordered_by=order, dead_letter=None)
+            subscription = Subscription(self.address, REPLY_GROUP, ordered_by=order, dead_letter=None)
             pump = Pump(
-                Plan(
+                PumpPlan(
                     where=f"replies({self.address!r})",
                     subscription=subscription,
                     capabilities=self._capabilities,
-                    call=self._arrived,
+                    call=self._on_reply,
                     policy=Policy(1, dead_letter=False),
                     reachability=self._reachability,
                 ),
-                self._failed,
+                self._on_failure,
             )
             await pump.open(self._connection)
-            pump.source.forgot = self._forgotten
+            pump.source.forgot = self._on_replies_lost
             if isinstance(pump.source, SharedAddress):
-                self._route = {REPLY_TO: pump.source.reply_address, INBOX: self._member.decode()}
+                self._reply_headers = {REPLY_TO: pump.source.reply_address, INBOX_HEADER: self._inbox_id.decode()}
             pump.start()
             self._pump = pump
 
-    async def _arrived(self, message: Message) -> None:
-        inbox = message.headers.raw(INBOX) if INBOX in self._route else self._member
-        if inbox not in (None, self._member):
+    async def _on_reply(self, message: Message) -> None:
+        """Pass a reply to its request. A reply for another process's inbox is ignored."""
+        inbox = message.headers.raw(INBOX_HEADER) if INBOX_HEADER in self._reply_headers else self._inbox_id
+        if inbox not in (None, self._inbox_id):
             return
-        reply = self._waiting.get(message.correlation_id or "")
+        reply = self._pending_replies.get(message.correlation_id or "")
         if reply is not None and not reply.done():
             reply.set_result(message)
         elif inbox is not None:
-            self.late += 1
+            self.late_replies += 1
 
-    def _forgotten(self, error: BrokerError) -> None:
+    def _on_replies_lost(self, error: BrokerError) -> None:
         """Fail the waiting requests, because their replies went to a lost connection."""
-        for reply in self._waiting.values():
+        for reply in self._pending_replies.values():
             if not reply.done():
                 reply.set_exception(error)
 
     async def close(self) -> None:
         """Fail the waiting requests and remove the inbox."""
-        async with self._opening:
+        async with self._open_lock:
             self._closed = True
-        for reply in self._waiting.values():
+        for reply in self._pending_replies.values():
             if not reply.done():
                 reply.set_exception(NotRunning("the app ended before the reply came"))
         if self._pump is not None:
             await self._pump.drain(asyncio.get_running_loop().time() + 1.0)
             with suppress(BrokerError, Unsupported):
-                await Administration.of(self._connection).withdraw(self.address, GROUP)
+                await Administration.of(self._connection).withdraw(self.address, REPLY_GROUP)
 
 
-def allowed(address: str, patterns: tuple[str, ...]) -> bool:
+def is_allowed_address(address: str, patterns: tuple[str, ...]) -> bool:
     """Return whether a reply may go to `address`. The sender chooses it, and must not be able to write to any queue."""
     return any(fnmatchcase(address, pattern) for pattern in patterns)
 
 
-Answer = Callable[[Any, Awaitable[Any]], Awaitable[Any]]
+# Takes a message and its running handler, and returns the result.
+Replier = Callable[[Any, Awaitable[Any]], Awaitable[Any]]
 
 
-def answering(reply: Callable[[str, object, Headers], Any], patterns: tuple[str, ...], where: str) -> Answer:
+def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tuple[str, ...], where: str) -> Replier:
     """Return a function that replies with a handler's result. It takes a message and its running handler.
 
     If the message asks for a reply and its address is allowed, the result is sent there. If the result can never be
     sent, the message has failed.
     """
-    seldom = Seldom()
+    throttle = LogThrottle()
 
-    def warn(kind: str, message: Message, address: str, why: str) -> None:
-        if (ending := seldom.note(kind)) is not None:
-            logger.warning("%s: no reply to %.300r, %s %s", where, address, why, ending, extra=about(message))
+    def warn(kind: str, message: Message, address: str, reason: str) -> None:
+        if (suffix := throttle.record(kind)) is not None:
+            logger.warning("%s: no reply to %.300r, %s %s", where, address, reason, suffix, extra=about(message))
 
     async def run_and_reply(message: Any, running: Awaitable[Any], address: str) -> Any:
-        # Unchanged, because they need not be text.
-        repeated = {name: value for name in (CORRELATION_ID, INBOX) if (value := message.headers.raw(name)) is not None}
+        # The reply repeats these headers unchanged, because they need not be text.
+        echoed_headers = {
+            name: value for name in (CORRELATION_ID, INBOX_HEADER) if (value := message.headers.raw(name)) is not None
+        }
         result = await running
         if not is_value(result):
             return result
-        if not allowed(address, patterns):
+        if not is_allowed_address(address, patterns):
             warn("forbidden", message, address, f"which replies_to= {patterns!r} does not allow")
             return result
         try:
-            await reply(address, result, Headers(repeated))
+            await send_reply(address, result, Headers(echoed_headers))
         except Unroutable:
-            if not address.startswith(_TEMPORARY):  # otherwise the requester is gone
+            if not address.startswith(_TEMPORARY_PREFIXES):  # otherwise the requester is gone
                 warn("unroutable", message, address, "because no queue takes it: create one, or correct the requester")
         except Rejected as error:
             error.was_returned = True
             raise
         return result
 
-    def answer(message: Any, running: Awaitable[Any]) -> Awaitable[Any]:
+    def reply_if_asked(message: Any, running: Awaitable[Any]) -> Awaitable[Any]:
         if message.raw_headers is NO_HEADERS or message.raw_headers is None:
             return running
         try:
@@ -223,14 +235,14 @@ def answering(reply: Callable[[str, object, Headers], Any], patterns: tuple[str,
             address = None
         return running if address is None else run_and_reply(message, running, address)
 
-    return answer
+    return reply_if_asked
 
 
-def replying(call: Call, answer: Answer) -> Call:
+def with_replies(call: Call, replier: Replier) -> Call:
     """Return `call` with replies to messages that ask for one."""
 
     def call_or_reply(message: Any) -> Any:
-        """Messages that cannot ask for a reply cost no coroutine and no look at their headers."""
-        return answer(message, call(message)) if message.may_ask else call(message)
+        """Call the handler. A message that cannot ask for a reply costs no coroutine and no parsing of its headers."""
+        return replier(message, call(message)) if message.may_ask else call(message)
 
     return call_or_reply

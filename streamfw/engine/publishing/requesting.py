@@ -7,20 +7,20 @@ from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.codec import Codec, decoded
-from streamfw.codec.pydantic_bodies import complaint
-from streamfw.codec.twice import encoded_twice
-from streamfw.contracts.slot import SLOT
+from streamfw.codec.pydantic_bodies import describe_decode_error
+from streamfw.codec.twice import double_encoding_hint
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
 from streamfw.message import Headers
-from streamfw.util.advice import no_seconds
+from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import name_text
 from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from .preparing import Preparer
+from .preparing import MessagePreparer
 from .replies import ReplyInbox
-from .targets import Targets
+from .targets import TargetChooser
 
 
 class Requester:
@@ -28,8 +28,8 @@ class Requester:
 
     def __init__(
         self,
-        preparer: Preparer,
-        targets: Targets,
+        preparer: MessagePreparer,
+        targets: TargetChooser,
         reachability: Reachability,
         send: NextPublish,
         codec: Codec,
@@ -40,8 +40,8 @@ class Requester:
         self._reachability = reachability
         self._send = send
         self._codec = codec
-        self._inbox = inbox
-        self._decoders: dict[object, Callable[[bytes], Any]] = {}
+        self._get_inbox = inbox
+        self._decoders: dict[object, Callable[[bytes], Any]] = {}  # by the type of the reply
 
     async def request(
         self, name: str, payload: object, reply: object, timeout: float, **options: Unpack[PublishOptions]
@@ -51,43 +51,44 @@ class Requester:
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
-            raise no_seconds(f"the timeout of the request to {name!r}", timeout)
-        if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout
-            timeout -= await self._reachability.arrival.wait(timeout)
-        await self._targets.connected(wait=False)
+            raise not_seconds_error(f"the timeout of the request to {name!r}", timeout)
+        # Waiting for a broker that is unreachable counts towards the timeout.
+        if self._reachability.startup_gate is not None:
+            timeout -= await self._reachability.startup_gate.wait(timeout)
+        await self._targets.wait_for_connection(wait=False)
         decode = self._decoders.get(reply)
         if decode is None:
             decode = self._codec.decoder(reply)
             self._decoders[reply] = decode
-        message = self._preparer.message(name, payload, options)
+        message = self._preparer.build_message(name, payload, options)
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
         message.reply_timeout = timeout
         try:
-            answer = await self._inbox().ask(self._send, message, timeout, f"the request to {name!r}")
-        except ReplyTimeout as unanswered:
-            unanswered.args = (f"{unanswered}: {_why_unanswered(name)}",)
+            response = await self._get_inbox().request(self._send, message, timeout, f"the request to {name!r}")
+        except ReplyTimeout as timeout_error:
+            timeout_error.args = (f"{timeout_error}: {_timeout_advice(name)}",)
             raise
         try:
-            value: object = decoded(decode, answer.body)
+            value: object = decoded(decode, response.body)
         except CodecUnavailable:
             raise
         except Exception as error:
-            why = f"{error}{encoded_twice(complaint(error), answer.body)}"
-            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {why}"[:1024]) from error
+            reason = f"{error}{double_encoding_hint(describe_decode_error(error), response.body)}"
+            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {reason}"[:1024]) from error
         return value
 
     async def reply(self, address: str, value: object, headers: Headers) -> None:
         """Send a reply to `address`. If the address is an inbox that is gone, the broker does not keep the reply."""
-        message = self._preparer.message(address, value, {"headers": headers})
+        message = self._preparer.build_message(address, value, {"headers": headers})
         message.kept = not address.startswith(REPLY_PREFIX)
         message.is_reply = True
         await self._send(message)
 
 
-def _why_unanswered(name: str) -> str:
+def _timeout_advice(name: str) -> str:
     """Return where to look for the reason why a request to `name` got no reply."""
-    slot = SLOT.get(None)
-    if slot is not None and any(message.name == name for message in slot.messages):
+    worker = CURRENT_WORKER.get(None)
+    if worker is not None and any(message.name == name for message in worker.messages):
         return (
             "this handler waits for its own subscriber, which needs another free worker: call the function directly, "
             "or raise workers="

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 from uuid import UUID
 
 from streamfw.errors import NotRunning, PublishError
-from streamfw.orm.current import OfHandler
-from streamfw.orm.escapes import blocking_caller
-from streamfw.util.waiting import run_here, run_in
+from streamfw.orm.current import HandlerTransaction
+from streamfw.orm.escapes import expose_caller_stack
+from streamfw.util.waiting import run_in_loop, run_in_this_thread
 from streamfw.vocabulary.payloads import check_payloads
 
 from .publisher import Publisher
@@ -23,15 +23,17 @@ if TYPE_CHECKING:
     from streamfw.message import IfWaiting, Placed
     from streamfw.vocabulary.publish_options import PublishOptions
 
-__all__ = ["SyncPublisher", "of_this_thread", "read_here"]
+__all__ = ["SyncPublisher", "read_in_this_thread", "with_thread_connection"]
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-def of_this_thread(options: PublishOptions) -> PublishOptions:
-    """Return the options with Django's connection itself instead of ``django.db.connection``. That object stands for
-    another connection inside an event loop."""
+def with_thread_connection(options: PublishOptions) -> PublishOptions:
+    """Return the options with Django's connection itself instead of the proxy ``django.db.connection``.
+
+    Inside an event loop, the proxy would stand for another connection.
+    """
     using: Any = options.get("using")
     if type(using).__module__ == "django.utils.connection":
         from django.db import connections
@@ -40,18 +42,20 @@ def of_this_thread(options: PublishOptions) -> PublishOptions:
     return options
 
 
-def read_here(
+def read_in_this_thread(
     method: str, name: str, payloads: Iterable[T], key_of: Callable[[T], str | int | UUID | None] | None
 ) -> tuple[list[T], Callable[[T], str | None] | None]:
-    """Read the payloads and their keys in the caller's thread, because a query set of Django cannot be read in an event
-    loop. The returned function gives the keys in order. Unlike a lambda, it can be pickled. `method` and `name`
-    describe the call in errors."""
+    """Return the payloads as a list, and a replacement for `key_of` that gives their keys in order.
+
+    Both are read in the caller's thread, because a query set of Django cannot be read in an event loop. Unlike a
+    lambda, the returned function can be pickled. `method` and `name` describe the call in errors.
+    """
     if type(payloads) is not list:
         check_payloads(method, name, payloads)
-    listed = list(payloads)
+    payload_list = list(payloads)
     if key_of is None:
-        return listed, None
-    return listed, partial(next, iter([key_of(payload) for payload in listed]))
+        return payload_list, None
+    return payload_list, partial(next, iter([key_of(payload) for payload in payload_list]))
 
 
 class SyncPublisher(Generic[T]):
@@ -81,7 +85,7 @@ class SyncPublisher(Generic[T]):
 
         Also raises `RuntimeError` in the thread of an event loop, because it would block it.
         """
-        return str(self._blocking(self._publisher.publish(payload, **of_this_thread(options)), options))
+        return str(self._run_blocking(self._publisher.publish(payload, **with_thread_connection(options)), options))
 
     def publish_many(
         self,
@@ -91,10 +95,10 @@ class SyncPublisher(Generic[T]):
         **options: Unpack[PublishOptions],
     ) -> list[str | PublishError]:
         """Publish many payloads together. See `Publisher.publish_many`."""
-        payloads, key_of = read_here("publish_many", self.name, payloads, key_of)
-        publishing = self._publisher.publish_many(payloads, key_of=key_of, **of_this_thread(options))
-        answers: list[str | PublishError] = self._blocking(publishing, options)
-        return answers
+        payloads, key_of = read_in_this_thread("publish_many", self.name, payloads, key_of)
+        publishing = self._publisher.publish_many(payloads, key_of=key_of, **with_thread_connection(options))
+        results: list[str | PublishError] = self._run_blocking(publishing, options)
+        return results
 
     def publish_unique(
         self,
@@ -107,9 +111,9 @@ class SyncPublisher(Generic[T]):
     ) -> Placed:
         """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
         publishing = self._publisher.publish_unique(
-            payload, unique_key, if_waiting=if_waiting, window=window, **of_this_thread(options)
+            payload, unique_key, if_waiting=if_waiting, window=window, **with_thread_connection(options)
         )
-        placed: Placed = self._blocking(publishing, options)
+        placed: Placed = self._run_blocking(publishing, options)
         return placed
 
     @overload
@@ -121,24 +125,29 @@ class SyncPublisher(Generic[T]):
     def request(self, payload: T, reply: object, *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> object:
         """Publish `payload` and return the reply of its handler. See `Publisher.request`."""
         request: Callable[..., Coroutine[Any, Any, object]] = self._publisher.request
-        return self._blocking(request(payload, reply, timeout=timeout, **options), {})
+        return self._run_blocking(request(payload, reply, timeout=timeout, **options), {})
 
-    def _blocking(self, publishing: Coroutine[Any, Any, Any], options: PublishOptions) -> Any:
+    def _run_blocking(self, publishing: Coroutine[Any, Any, Any], options: PublishOptions) -> Any:
+        """Run a publish to its end, and block the calling thread meanwhile.
+
+        It runs in the app's event loop, unless ``using=`` names the caller's own connection.
+        """
         loop = self._loop
-        alone = not isinstance(options.get("using"), OfHandler | None)  # on the caller's connection, without the loop
-        mistake: Exception | None = None
-        if not alone and (loop is None or loop.is_closed()):
-            mistake = NotRunning(f"the app of the publisher of {self.name!r} does not run (any more)")
+        # Then the loop is not needed.
+        is_on_own_connection = not isinstance(options.get("using"), HandlerTransaction | None)
+        error: Exception | None = None
+        if not is_on_own_connection and (loop is None or loop.is_closed()):
+            error = NotRunning(f"the app of the publisher of {self.name!r} does not run (any more)")
         elif asyncio._get_running_loop() is not None:
-            mistake = RuntimeError(f"{self!r} would block the event loop that this runs in: await a Publisher instead")
-        if mistake is not None:
+            error = RuntimeError(f"{self!r} would block the event loop that this runs in: await a Publisher instead")
+        if error is not None:
             publishing.close()
-            raise mistake
-        with blocking_caller():
-            if alone:
-                return run_here(publishing)
+            raise error
+        with expose_caller_stack():
+            if is_on_own_connection:
+                return run_in_this_thread(publishing)
             assert loop is not None
-            return run_in(loop, publishing)
+            return run_in_loop(loop, publishing)
 
     def __repr__(self) -> str:
         return f"SyncPublisher({self.name!r})"

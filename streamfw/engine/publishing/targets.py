@@ -1,4 +1,4 @@
-"""Chooses what takes a message: a transaction, the outbox, or the connection to the broker."""
+"""Chooses the target of each published message: a transaction, the outbox, or the connection to the broker."""
 
 from __future__ import annotations
 
@@ -9,22 +9,25 @@ from streamfw.broker import Connection, UnitOfWork
 from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import Outgoing
-from streamfw.orm.current import OfHandler
-from streamfw.orm.escapes import note_effect, note_using
+from streamfw.orm.current import HandlerTransaction
+from streamfw.orm.escapes import check_effect, check_using
 from streamfw.outbox.unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 
 from .destination import Destination
 
-_TO_JOIN = (
+_HOW_TO_JOIN = (
     "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
     "app's `store`"
 )
 
 
 class AwaitedConnection:
-    """Publishes on a broker that may not be connected yet. It first awaits the connection from `connected`. If the
-    broker is still away, the answer for each message is `Unavailable`."""
+    """Publishes on a broker that may not be connected yet.
+
+    It first awaits the connection from `connected`. If the broker is still unreachable, the result for each message is
+    `Unavailable`.
+    """
 
     def __init__(self, connected: Callable[[], Awaitable[Connection]]) -> None:
         self._connected = connected
@@ -33,15 +36,15 @@ class AwaitedConnection:
         """See `Connection.publish`."""
         try:
             connection = await self._connected()
-        except BrokerUnavailable as away:
-            return [Unavailable(str(away), name=one.name, message_id=one.message_id) for one in messages]
+        except BrokerUnavailable as error:
+            return [Unavailable(str(error), name=message.name, message_id=message.message_id) for message in messages]
         return await connection.publish(messages)
 
 
-Target: TypeAlias = Connection | UnitOfWork | AwaitedConnection
+PublishTarget: TypeAlias = Connection | UnitOfWork | AwaitedConnection
 
 
-class Targets:
+class TargetChooser:
     """Finds the target of each message for one broker. A target is an object whose `publish` takes the message.
 
     - `connection`: returns the open connection of any broker of the app, by its name.
@@ -56,7 +59,7 @@ class Targets:
         self.connection = connection
         self.joins_handlers = destination.capabilities.publishing_transactions or destination.outbox is not None
 
-    def target_of(self, message: Outgoing) -> Target:
+    def target_of(self, message: Outgoing) -> PublishTarget:
         """Return the first of these targets that applies to the message:
 
         1. the caller's transaction, given with ``using=``;
@@ -66,8 +69,8 @@ class Targets:
         4. the connection to the broker.
         """
         if message.using is not None:
-            caller: UnitOfWork = message.using
-            return caller
+            caller_unit: UnitOfWork = message.using
+            return caller_unit
         connection = self._connection_if_any()
         unit = CURRENT_UNIT.get(None) if self.joins_handlers and not message.at_once else None
         if unit is not None and connection is not None and unit.belongs_to(connection):
@@ -76,58 +79,80 @@ class Targets:
             return unit
         if (outbox := self._outbox_for(message, unit)) is not None:
             return outbox
-        if connection is None or self._reachability.arrival is not None:
-            return AwaitedConnection(self.connected)
+        if connection is None or self._reachability.startup_gate is not None:
+            return AwaitedConnection(self.wait_for_connection)
         return connection
 
-    def of_handler(self) -> UnitOfWork | None:
+    def handler_unit(self) -> UnitOfWork | None:
         """Return the transaction of the calling handler, or its outbox, if that takes messages for this broker."""
         unit = CURRENT_UNIT.get(None)
-        to = self._destination
+        destination = self._destination
         if unit is None or not self.joins_handlers:
             return None
         if (connection := self._connection_if_any()) is not None and unit.belongs_to(connection):
             return unit
-        if to.outbox is not None and unit.belongs_to(self.connection(to.outbox.store)):
-            return OutboxUnit(to.outbox, unit, to.broker, to.origin, to.waiting, to.stamps)
+        if destination.outbox is not None and unit.belongs_to(self.connection(destination.outbox.store)):
+            return OutboxUnit(
+                destination.outbox,
+                unit,
+                destination.broker,
+                destination.origin,
+                destination.waiting,
+                destination.stamps,
+            )
         return None
 
-    def note_publish(self, name: str, using: object, caller: UnitOfWork | None) -> None:
-        """Warn if a publish escapes the transaction around it. `caller`: the transaction of `using`."""
-        what = f"a publish to {name!r}"
+    def warn_if_outside_transaction(self, name: str, using: object, caller_unit: UnitOfWork | None) -> None:
+        """Warn if a publish escapes the transaction around it. `caller_unit`: the transaction of `using`."""
+        description = f"a publish to {name!r}"
         unit = CURRENT_UNIT.get(None)
-        if isinstance(using, OfHandler) and caller is None:  # the handler's own app ignores it
+        if isinstance(using, HandlerTransaction) and caller_unit is None:  # the handler's own app ignores it
             using = None
         if using is not None:
-            note_using(what, using)
-        elif unit is None or not (self.of_handler() or self._is_tracked_in(unit, name)):
-            note_effect(what, _TO_JOIN)
+            check_using(description, using)
+        elif unit is None or not (self.handler_unit() or self._is_tracked_in(unit, name)):
+            check_effect(description, _HOW_TO_JOIN)
 
     def _is_tracked_in(self, unit: UnitOfWork, name: str) -> bool:
-        return any(tracked._takes_in(unit, name) for tracked in self._destination.trackers)
+        """Return whether a `Tracked` stores messages to `name` in this transaction."""
+        return any(tracker._takes_in(unit, name) for tracker in self._destination.trackers)
 
     def _refuse_if_store_needed(self, message: Outgoing) -> None:
         """Raise `Rejected` for a message in a transaction of the broker, if only the store can make it wait."""
-        to = self._destination
-        lacks_delay = message.delay and to.capabilities.delay is None
-        lacks_unique = message.unique and not to.has_unique
+        destination = self._destination
+        lacks_delay = message.delay and destination.capabilities.delay is None
+        lacks_unique = message.unique and not destination.has_unique
         if lacks_delay or lacks_unique:
-            why = f"it would wait in the store, outside of the transaction of broker {to.broker!r}"
+            why = f"it would wait in the store, outside of the transaction of broker {destination.broker!r}"
             raise Rejected(f"{why}: write transactional=True", name=message.name, message_id=message.message_id)
 
     def _outbox_for(self, message: Outgoing, unit: UnitOfWork | None) -> OutboxUnit | None:
         """Return the outbox if it takes the message. `unit` is the handler's transaction."""
-        to = self._destination
-        waits = to.waiting is not None and to.waiting.takes(message)
-        if to.outbox is None or (message.at_once and not waits):
+        destination = self._destination
+        must_wait = destination.waiting is not None and destination.waiting.takes(message)
+        if destination.outbox is None or (message.at_once and not must_wait):
             return None
-        store = self.connection(to.outbox.store)
+        store = self.connection(destination.outbox.store)
         if unit is not None and unit.belongs_to(store):
-            return OutboxUnit(to.outbox, unit, to.broker, to.origin, to.waiting, to.stamps)
-        waits_in_store = waits and not self._broker_decides(message)
-        takes_all = to.outbox.always and message.unique is None
+            return OutboxUnit(
+                destination.outbox,
+                unit,
+                destination.broker,
+                destination.origin,
+                destination.waiting,
+                destination.stamps,
+            )
+        waits_in_store = must_wait and not self._broker_decides(message)
+        takes_all = destination.outbox.always and message.unique is None
         if waits_in_store or takes_all:
-            return OutboxUnit(to.outbox, store, to.broker, to.origin, to.waiting, to.stamps)
+            return OutboxUnit(
+                destination.outbox,
+                store,
+                destination.broker,
+                destination.origin,
+                destination.waiting,
+                destination.stamps,
+            )
         return None
 
     def _broker_decides(self, message: Outgoing) -> bool:
@@ -142,20 +167,21 @@ class Targets:
         return unique.if_waiting != "replace" and not unique.window
 
     def _connection_if_any(self) -> Connection | None:
+        """Return the connection to the broker, or None if it has been unreachable since the app started."""
         try:
             return self.connection(self._destination.broker)
         except BrokerUnavailable:
             return None
 
-    async def connected(self, wait: bool = True) -> Connection:
+    async def wait_for_connection(self, wait: bool = True) -> Connection:
         """Return the connection to the broker.
 
         Raises `BrokerUnavailable` if the broker has been unreachable since the app started. With `wait`, first wait a
         limited time for such a broker to be connected.
         """
-        if wait and self._reachability.arrival is not None:
-            await self._reachability.arrival.wait()
+        if wait and self._reachability.startup_gate is not None:
+            await self._reachability.startup_gate.wait()
         connection = self.connection(self._destination.broker)
-        if self._reachability.arrival is not None:
-            raise self._reachability.arrival.error()
+        if self._reachability.startup_gate is not None:
+            raise self._reachability.startup_gate.error()
         return connection

@@ -1,4 +1,4 @@
-"""Sends messages through the publish middleware to their targets, and counts the answers.
+"""Sends messages through the publish middleware to their targets, and counts the results.
 
 Publish middleware is composed once, like the middleware of handlers:
 
@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import cast
 
 from streamfw.broker import Connection
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.engine.runtime.state.blockages import Blockages
 from streamfw.errors import OutcomeUnknown, PublishError, Rejected, Unavailable
@@ -28,23 +28,26 @@ from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware, compose_publish
 
 from .destination import Destination
-from .targets import AwaitedConnection, Target, Targets
-from .unheard import judged, judged_all
+from .targets import AwaitedConnection, PublishTarget, TargetChooser
+from .unheard import resolve_all_unroutable, resolve_unroutable
 
-FEW = 100
-WAITING = 100_000
-WAITING_BYTES = 256 * 1024 * 1024
-"""At most `WAITING` messages, with `WAITING_BYTES` of bodies, may wait for a broker's answer. The bodies of the first
-`FEW` do not count. Without these limits, a slow or unreachable server would fill the memory of its publishers."""
-AT_ONCE = 1000
+FEW_MESSAGES = 100
+MAX_IN_FLIGHT = 100_000
+MAX_IN_FLIGHT_BYTES = 256 * 1024 * 1024
+"""At most `MAX_IN_FLIGHT` messages, with `MAX_IN_FLIGHT_BYTES` of bodies, may wait for a broker's confirmation.
+
+The bodies of the first `FEW_MESSAGES` do not count. Without these limits, a slow or unreachable server would fill the
+memory of its publishers.
+"""
+MAX_CONCURRENT_SENDS = 1000
 """The number of messages of one `publish_many` that go through the middleware at the same time."""
 
 
 async def send(connection: Connection, message: Outgoing) -> None:
-    """Publish one message without middleware. If the broker answers with an error, raise it."""
-    answers = await connection.publish((message,))
-    if answers and answers[0] is not None:
-        raise answers[0]
+    """Publish one message without middleware. If the broker responds with an error, raise it."""
+    results = await connection.publish((message,))
+    if results and results[0] is not None:
+        raise results[0]
 
 
 class Transmitter:
@@ -61,7 +64,7 @@ class Transmitter:
     def __init__(
         self,
         destination: Destination,
-        targets: Targets,
+        targets: TargetChooser,
         reachability: Reachability,
         check: Callable[[Outgoing], None],
         middleware: Sequence[PublishMiddleware],
@@ -71,24 +74,26 @@ class Transmitter:
         self._broker = destination.broker
         self._routes = destination.routes
         self._strict_names = destination.strict_names
-        self._may_be_away = destination.may_be_away
+        self._may_be_away = destination.may_be_unreachable
         self._targets = targets
         self._reachability = reachability
-        self._blockages = Blockages()
+        self._blockages = Blockages()  # the names that refuse messages now
         self._check = check
         self._timed = timed
-        self._waiting = 0
-        self._waiting_bytes = 0
-        self.published = 0
-        self.refused = 0
+        self._in_flight = 0  # messages that wait for the broker's confirmation
+        self._in_flight_bytes = 0  # their bodies, without those of the first `FEW_MESSAGES`
+        self.published = 0  # messages that were accepted
+        self.refused = 0  # messages that were not
         self.has_middleware = bool(middleware)
         # Middleware may store a message to send it later, so the check must come before the middleware. Without
         # middleware, `_send` does the check, which saves a call.
-        layers = [layer for one in middleware for layer in (one, _with_headers)]
-        send = self._checking(compose_publish(self._send, layers)) if middleware else self._send
+        layers = [layer for user_layer in middleware for layer in (user_layer, _convert_headers)]
+        send = self._with_check(compose_publish(self._send, layers)) if middleware else self._send
         self.send: NextPublish = around(send)
 
-    def _checking(self, send: NextPublish) -> NextPublish:
+    def _with_check(self, send: NextPublish) -> NextPublish:
+        """Return `send` with the check before it. A rejected message is counted as refused."""
+
         def check_and_send(message: Outgoing) -> Awaitable[object]:
             try:
                 self._check(message)
@@ -100,52 +105,60 @@ class Transmitter:
         return check_and_send
 
     async def _send(self, message: Outgoing) -> None:
-        began = time.monotonic() if self._timed else None
+        """Send one message to its target, and record the result for the counters and for health.
+
+        The innermost layer.
+        """
+        started_at = time.monotonic() if self._timed else None
         size = 0
         refusals_before = self._blockages.refusals
-        self._waiting += 1
+        self._in_flight += 1
         try:
-            if self._waiting > FEW:
+            if self._in_flight > FEW_MESSAGES:
                 size = len(message.body) if type(message.body) is bytes else 0
-                self._waiting_bytes += size
+                self._in_flight_bytes += size
                 self._refuse_if_congested(message)
-            target = self._admit(message)
-            answers = await target.publish((message,))
-            if answers and answers[0] is not None and judged(message, answers[0]) is not None:
-                raise answers[0]
+            target = self._check_and_route(message)
+            results = await target.publish((message,))
+            if results and results[0] is not None and resolve_unroutable(message, results[0]) is not None:
+                raise results[0]
         except Exception as error:
             self.refused += 1
-            self._reachability.publish_failed(error)
-            self._blockages.note_error(error)
-            self._note_unanswered(message, began)
+            self._reachability.record_publish_error(error)
+            self._blockages.record_error(error)
+            self._blame_broker_if_slow(message, started_at)
             raise
         except asyncio.CancelledError:
-            self._note_unanswered(message, began)
+            self._blame_broker_if_slow(message, started_at)
             raise
         finally:
-            self._waiting -= 1
-            self._waiting_bytes -= size
+            self._in_flight -= 1
+            self._in_flight_bytes -= size
         self.published += 1
         if self._blockages:
-            self._note_accepted(message, target, refusals_before)
-        if self._reachability.refusal is not None and message.using is None:
-            self._reachability.publish_worked()
+            self._record_accepted(message, target, refusals_before)
+        if self._reachability.publish_error is not None and message.using is None:
+            self._reachability.record_publish_success()
 
-    def _note_accepted(self, message: Outgoing, target: Target, refusals_before: int) -> None:
-        """A message that waits in an outbox, or for its delay, does not show that its queue has room."""
+    def _record_accepted(self, message: Outgoing, target: PublishTarget, refusals_before: int) -> None:
+        """Record that a name accepts messages again, if the broker itself has taken this one.
+
+        A message that waits in an outbox, or for its delay, does not show that its queue has capacity.
+        """
         if isinstance(target, Connection | AwaitedConnection) and not message.delay:
-            self._blockages.note_success(message.name, refusals_before)
+            self._blockages.record_success(message.name, refusals_before)
 
     def _refuse_if_congested(self, message: Outgoing) -> None:
-        if self._waiting > WAITING or self._waiting_bytes > WAITING_BYTES:
+        """Raise `Unavailable` if too many messages or bytes wait for the broker already."""
+        if self._in_flight > MAX_IN_FLIGHT or self._in_flight_bytes > MAX_IN_FLIGHT_BYTES:
             raise Unavailable(
-                f"{self._waiting - 1} messages wait already for broker {self._broker!r} to accept them: "
+                f"{self._in_flight - 1} messages wait already for broker {self._broker!r} to accept them: "
                 "publish less at the same time, or see why it is slow",
                 name=message.name,
                 message_id=message.message_id,
             )
 
-    def _admit(self, message: Outgoing) -> Target:
+    def _check_and_route(self, message: Outgoing) -> PublishTarget:
         """Check a message, and return its target. A plain message skips the calls whose result is known."""
         if self._strict_names:
             message.kept = False
@@ -154,10 +167,10 @@ class Transmitter:
             self._check(message)
 
         if message.using is not None:
-            caller: Target = message.using
-            return caller
+            caller_unit: PublishTarget = message.using
+            return caller_unit
         in_unit = self._targets.joins_handlers and CURRENT_UNIT.get(None) is not None
-        may_be_away = self._may_be_away or self._reachability.arrival is not None
+        may_be_away = self._may_be_away or self._reachability.startup_gate is not None
         may_need_store = message.delay or message.unique
         if in_unit or may_be_away or may_need_store:
             return self._targets.target_of(message)
@@ -170,66 +183,74 @@ class Transmitter:
         if self.send != self._send:  # middleware or a tracer must see each message
             return await self._send_each(messages)
         # A large call is slow on any broker, so its duration does not show that the broker is in trouble.
-        began = time.monotonic() if self._timed and len(messages) <= FEW else None
+        started_at = time.monotonic() if self._timed and len(messages) <= FEW_MESSAGES else None
         refusals_before = self._blockages.refusals
         try:
             target = self._targets.target_of(messages[0])
-            answers = await target.publish(messages) or [None] * len(messages)
+            results = await target.publish(messages) or [None] * len(messages)
         finally:
-            self._note_unanswered(messages[0], began)
-        answers = judged_all(messages, answers)
-        self.count(answers)
-        if self._blockages and None in answers:
-            self._note_accepted(messages[0], target, refusals_before)
-        return answers
+            self._blame_broker_if_slow(messages[0], started_at)
+        results = resolve_all_unroutable(messages, results)
+        self.count_results(results)
+        if self._blockages and None in results:
+            self._record_accepted(messages[0], target, refusals_before)
+        return results
 
     async def _send_each(self, messages: list[Outgoing]) -> list[PublishError | None]:
+        """Send each message through the middleware. Errors other than `PublishError` are raised."""
         if messages[0].using is not None:  # the caller's connection runs one statement at a time, in the caller's task
             return [await self._send_one(message) for message in messages]
-        answers: list[PublishError | None] = []
-        for start in range(0, len(messages), AT_ONCE):
-            some = messages[start : start + AT_ONCE]
-            for result in await asyncio.gather(*map(self._send_one, some), return_exceptions=True):
+        results: list[PublishError | None] = []
+        for start in range(0, len(messages), MAX_CONCURRENT_SENDS):
+            chunk = messages[start : start + MAX_CONCURRENT_SENDS]
+            for result in await asyncio.gather(*map(self._send_one, chunk), return_exceptions=True):
                 if isinstance(result, BaseException) and not isinstance(result, PublishError):
                     raise result
-                answers.append(result)
-        return answers
+                results.append(result)
+        return results
 
     async def _send_one(self, message: Outgoing) -> PublishError | None:
+        """Send one message through the middleware, and return its error instead of raising it."""
         try:
             await self.send(message)
         except PublishError as error:
             return error
         return None
 
-    def count(self, answers: Sequence[PublishError | None]) -> None:
-        """Count the broker's answers to several messages, and let them decide whether the broker is healthy."""
-        failed = [error for error in answers if error is not None]
-        self.published += len(answers) - len(failed)
-        self.refused += len(failed)
-        for error in failed:
-            self._reachability.publish_failed(error)
-            self._blockages.note_error(error)
-        if not failed and self._reachability.refusal is not None:
-            self._reachability.publish_worked()
+    def count_results(self, results: Sequence[PublishError | None]) -> None:
+        """Count the broker's results for several messages, and let them decide whether the broker is healthy."""
+        errors = [error for error in results if error is not None]
+        self.published += len(results) - len(errors)
+        self.refused += len(errors)
+        for error in errors:
+            self._reachability.record_publish_error(error)
+            self._blockages.record_error(error)
+        if not errors and self._reachability.publish_error is not None:
+            self._reachability.record_publish_success()
 
     def count_unsent(self) -> None:
         """Count a message that was refused before it was sent. That says nothing about the broker's health."""
         self.refused += 1
 
-    def _note_unanswered(self, message: Outgoing, began: float | None) -> None:
-        """If this publish has used most of a handler's time, note that a timeout of the handler is the broker's fault.
-        `began` is the time at which the publish began, or None if it is not measured."""
-        if began is None or (slot := SLOT.get(None)) is None or not slot.mostly_waited(time.monotonic() - began):
+    def _blame_broker_if_slow(self, message: Outgoing, started_at: float | None) -> None:
+        """If the handler has timed out, and this publish has used most of its time, record that as the broker's fault.
+
+        `started_at` is the time at which the publish started, or None if it is not measured.
+        """
+        if (
+            started_at is None
+            or (worker := CURRENT_WORKER.get(None)) is None
+            or not worker.timed_out_waiting(time.monotonic() - started_at)
+        ):
             return
-        why = f"broker {self._broker!r} has not accepted the message within the handler's timeout"
-        unanswered = OutcomeUnknown(why, name=message.name, message_id=message.message_id)
-        self._blockages.note_error(unanswered)
-        slot.blame(unanswered)
-        self._reachability.publish_failed(unanswered)
+        reason = f"broker {self._broker!r} has not accepted the message within the handler's timeout"
+        error = OutcomeUnknown(reason, name=message.name, message_id=message.message_id)
+        self._blockages.record_error(error)
+        worker.blame_publish(error)
+        self._reachability.record_publish_error(error)
 
 
-def _with_headers(message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
+def _convert_headers(message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
     """Convert headers that a middleware has replaced by a plain mapping. A broker would fail on such a mapping, and
     with it every other message that is sent in the same call."""
     headers = cast("Headers | HeaderValues", message.headers)

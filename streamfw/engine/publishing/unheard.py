@@ -1,4 +1,4 @@
-"""The answer for a message that nobody would get, on any broker."""
+"""Decides the result for a message that no subscriber would get, on any broker."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from streamfw.errors import PublishError, Unroutable
 from streamfw.message import Outgoing
 
 
-def judged(message: Outgoing, error: PublishError | None, in_code: bool = True) -> PublishError | None:
-    """Return None instead of `Unroutable` if the publisher allows that. Otherwise the error names the remedies.
+def resolve_unroutable(message: Outgoing, error: PublishError | None, in_code: bool = True) -> PublishError | None:
+    """Return the final result of a publish that has failed with `error`.
 
+    An `Unroutable` becomes None if the publisher allows that, and otherwise gets the remedies added to its text.
     Requests and replies need a receiver, so their errors stay as they are. `in_code` is False for a command, which
-    lacks that option.
+    lacks the option ``allow_unroutable=``.
     """
     if not isinstance(error, Unroutable) or not error.lacks_subscriber or message.is_reply or message.at_once:
         return error
@@ -27,10 +28,10 @@ def judged(message: Outgoing, error: PublishError | None, in_code: bool = True) 
     return error
 
 
-def judged_all(
-    messages: Sequence[Outgoing], answers: Sequence[PublishError | None], in_code: bool = True
+def resolve_all_unroutable(
+    messages: Sequence[Outgoing], results: Sequence[PublishError | None], in_code: bool = True
 ) -> Sequence[PublishError | None]:
-    """Apply `judged` to the answer of `Connection.publish`, which may be empty."""
-    if not any(answers):
-        return answers
-    return [judged(message, error, in_code) for message, error in zip(messages, answers, strict=True)]
+    """Apply `resolve_unroutable` to the results of `Connection.publish`, which may be empty."""
+    if not any(results):
+        return results
+    return [resolve_unroutable(message, error, in_code) for message, error in zip(messages, results, strict=True)]

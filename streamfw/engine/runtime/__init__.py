@@ -1,11 +1,27 @@
-"""The runtime, which has one pump per subscriber. A delivery goes this way:
+"""The runtime: the way of a message from its source to its handler, and of its outcome back to the source.
 
-    fetching/ -> waiting/ -> working/ -> calling/ and offload/ -> handler -> flow -> settler
+Each subscriber has one `Pump` (in `pump`), which connects the parts below, starts them and drains them. Start there. A
+delivery takes five steps:
 
-`pump` connects these parts, starts them and drains them. Beside that way:
+1. Fetch. `Fetcher` (`fetcher`) fetches while `FetchBudget` (`fetch_budget`) allows it, and `prefetch_size` adapts that
+   budget. `prefetch_release` and `start_failure_breaker` release what this process cannot start soon.
+2. Wait for its key. `Lanes` (`key_lanes`) parks a delivery behind the earlier ones of its key, and keeps it during the
+   delay of a retry. `retry_queue` puts due retries first. `postponed_deliveries` continues a delay that began in
+   another process.
+3. Run. A worker of `WorkerPool` (`worker_pool`, `worker_pool_batches`, `worker_pool_shared_commit`) checks
+   `message_expiry`, and calls the handler through `handler_transaction`, `middleware_savepoints` and `lease_check`.
+   `offload/` runs a blocking handler in a thread or a child process. `worker_context` and `message_snapshots` keep one
+   call from changing the next.
+4. Decide. `streamfw.outcome` turns the handler's result into an outcome. `OutcomeDispatcher` (`outcome_dispatcher`)
+   carries out each outcome but an acknowledgement: it keeps the delivery for a retry, or passes it on.
+5. Settle. `Settler` (`settler`) gives the outcomes to the source in groups, which frees the budget for step 1.
 
-- `state/` has the plan, and `capacity/` decides when there is room to fetch.
-- `control` is what the source sees of the pump. Through it, `holding/` stops the workers or cancels them.
-- `health/` describes one pump, and `watching/` looks for stalls in all of them.
-- `connecting/` and `components` serve the whole app.
+Beside these steps:
+
+- State of a pump: `pump_plan` (its settings and counters), `pump_lifecycle` (its phase) and `troubles`.
+- Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by
+  `key_handover`.
+- Health of one pump: `pump_diagnosis` reads `failure_streak`, `blocked_messages` (with `publish_blockages`),
+  `known_retries`, `stall_evidence` and `owner_health`. `unstarted_messages` measures what waits in the process.
+- The whole app: `stall_monitor`, `loop_watchdog`, `late_brokers`, `reachability` and `running_components`.
 """

@@ -1,4 +1,7 @@
-"""The components of an app while it runs."""
+"""Starts, drains and closes the components of a running app.
+
+A `Component` is a hook into the app's life, which may also have a background task.
+"""
 
 from __future__ import annotations
 
@@ -10,69 +13,70 @@ from streamfw.component import Component, RunningApp
 from streamfw.contracts.supervisor import Supervisor, supervisor_of
 
 logger = logging.getLogger("streamfw")
-GRACE = 5.0  # seconds that cancelled work and `close` may take
+GRACE_SECONDS = 5.0  # seconds for cancelled work to end, and for `close`
 
 
 class RunningComponents:
-    """Starts and ends components. `failed` is called with the error of one that cannot go on."""
+    """The components of one run of an app. `on_failure` is called with the error of one that cannot go on."""
 
-    def __init__(self, components: Sequence[Component], failed: Callable[[BaseException], None]) -> None:
+    def __init__(self, components: Sequence[Component], on_failure: Callable[[BaseException], None]) -> None:
         self._components = components
-        self._failed = failed
-        self._begun: list[Component] = []
-        self._tasks: dict[asyncio.Task[None], Component] = {}
-        self._runs = Supervisor()  # not that of the component, which may also run in another app
+        self._on_failure = on_failure
+        self._opened: list[Component] = []
+        self._tasks: dict[asyncio.Task[None], Component] = {}  # the tasks of `Component.run`
+        self._supervisor = Supervisor()  # not the component's own, because a component may also run in another app
 
-    async def begin(self, component: Component, app: RunningApp) -> None:
-        """Begin one, or close what it has opened until its error."""
+    async def open(self, component: Component, app: RunningApp) -> None:
+        """Call `Component.begin`. If that fails, close what the component has opened so far, and raise the error."""
         component.stopping = False
         try:
             await component.begin(app)
         except BaseException:
             await self._close(component)
             raise
-        self._begun.append(component)
-        supervisor_of(component).on_failure(self._failed)
+        self._opened.append(component)
+        supervisor_of(component).on_failure(self._on_failure)
 
     def start(self) -> None:
-        """Run those that have something to run."""
-        for component in self._begun:
+        """Start a task for each open component that overrides `Component.run`."""
+        for component in self._opened:
             if type(component).run is not Component.run:
-                task = self._runs.call(component.describe(), component.run())
+                task = self._supervisor.call(component.describe(), component.run())
                 self._tasks[task] = component
-                task.add_done_callback(self._ended)
+                task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._failed(error)
+            self._on_failure(error)
 
     def is_running(self, component: Component) -> bool:
-        """Return whether it was begun and not closed."""
-        return component in self._begun
+        """Return whether a component was opened and is not closed yet."""
+        return component in self._opened
 
     async def drain(self, deadline: float) -> None:
-        """Ask all to end, and cancel what runs at `deadline` (of the loop's clock)."""
-        for component in self._begun:
+        """Ask all components to stop, and cancel the tasks that still run at `deadline` (of the loop's clock)."""
+        for component in self._opened:
             component.stopping = True
             component.stop()
         if not self._tasks:
             return
-        left = deadline - asyncio.get_running_loop().time()
-        _, late = await asyncio.wait(self._tasks, timeout=max(0.0, left))
-        for task in late:
+        seconds_left = deadline - asyncio.get_running_loop().time()
+        _, pending = await asyncio.wait(self._tasks, timeout=max(0.0, seconds_left))
+        for task in pending:
             logger.warning("%s did not end in time; it is cancelled", self._tasks[task].describe())
-        await self._runs.cancel(GRACE)
+        await self._supervisor.cancel(GRACE_SECONDS)
 
     async def close(self) -> None:
-        """Close them in reverse order."""
-        while self._begun:
-            await self._close(self._begun.pop())
+        """Close the components in the reverse order of their opening."""
+        while self._opened:
+            await self._close(self._opened.pop())
 
     async def _close(self, component: Component) -> None:
+        """Close one component, and cancel its background tasks. An error is logged, and not raised."""
         try:
-            async with asyncio.timeout(GRACE):
+            async with asyncio.timeout(GRACE_SECONDS):
                 await component.close()
         except Exception as error:  # the others are closed all the same
             logger.error("closing %s: %r", component.describe(), error, exc_info=error)
         finally:
-            await supervisor_of(component).cancel(GRACE)
+            await supervisor_of(component).cancel(GRACE_SECONDS)

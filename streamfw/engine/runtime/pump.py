@@ -1,10 +1,10 @@
 """The pump runs one subscriber, from fetch to settle. This module connects its parts, starts them and drains them.
 
-    fetcher --extend--> ready (deque) --popleft--> n workers --append--> done (list) --> settler
-       ^                                                                                   |
-       +----------------------------- room.in_flight (an int) ----------------------------+
+    fetcher --extend--> ready (deque) --popleft--> n workers --append--> settle_queue (list) --> settler
+       ^                                                                                           |
+       +-------------------------------- budget.in_flight (an int) --------------------------------+
 
-Everything runs in one thread, so there are no locks.
+Everything runs in one thread, so there are no locks. The docstring of this package lists the parts by their steps.
 """
 
 from __future__ import annotations
@@ -22,26 +22,27 @@ from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
 
-from .control import Control
+from .control import PumpController
 from .fetching.fetcher import Fetcher
-from .fetching.reopener import Reopener
-from .fetching.surplus import Surplus
-from .flow import Flow
-from .health.diagnosis import Examiner
-from .health.stall_evidence import Stall
-from .health.unstarted import Unstarted
+from .fetching.reopener import SourceReopener
+from .fetching.surplus import PrefetchRelease
+from .flow import OutcomeDispatcher
+from .health.diagnosis import PumpDiagnoser
+from .health.stall_evidence import StallEvidence
+from .health.unstarted import UnstartedMessages
 from .holding.handover import Handover
-from .holding.holds import Holds
-from .state.life import Life, Phase
-from .state.plan import Plan
+from .holding.holds import WorkerPauses
+from .state.life import Lifecycle, PumpPhase
+from .state.plan import PumpPlan
 
-GRACE = 5.0  # seconds for the last settlements after the handlers' deadline
-_LOOK = 1.0  # seconds between two releases in a pause; a fetch that was under way may bring more messages
+# Seconds for the last settlements after the handlers' deadline, and for each further step of a drain.
+GRACE_SECONDS = 5.0
+_RELEASE_INTERVAL = 1.0  # seconds between two releases in a pause; a fetch that was under way may bring more messages
 
 
 @released_pump
 class Pump:
-    """Runs one subscriber. `failed` is called once, with the error that ends the subscriber.
+    """Runs one subscriber. `on_failure` is called once, with the error that ends the subscriber.
 
     The pumps of an app share `solo`. The source gets `control` as its `Subscription.pump`.
     """
@@ -49,35 +50,44 @@ class Pump:
     source: Source
     """The source of the deliveries. It exists after `open`."""
 
-    def __init__(self, plan: Plan, failed: Callable[[BaseException], None], solo: Solo | None = None) -> None:
+    def __init__(self, plan: PumpPlan, on_failure: Callable[[BaseException], None], solo: Solo | None = None) -> None:
         self.plan = plan
         self.log = SubscriberLog(plan.where, plan.subscription)
-        life = Life(failed)
-        self._life = life
-        flow = Flow(plan, life, self.log)
-        self.counters = flow.counters
-        self.troubles = flow.troubles
-        self.retries = flow.retries
-        self.lanes = flow.lanes
-        self.worker_pool = flow.worker_pool
-        self.settler = flow.settler
-        self.room = flow.room
-        self.prefetch = flow.room.prefetch
-        # A source with positions keeps a limit by key only by owning the key's partition, as it keeps an order.
+        lifecycle = Lifecycle(on_failure)
+        self._lifecycle = lifecycle
+        dispatcher = OutcomeDispatcher(plan, lifecycle, self.log)
+        self.counters = dispatcher.counters
+        self.troubles = dispatcher.troubles
+        self.known_retries = dispatcher.known_retries
+        self.lanes = dispatcher.lanes
+        self.worker_pool = dispatcher.worker_pool
+        self.settler = dispatcher.settler
+        self.budget = dispatcher.budget
+        self.prefetch = dispatcher.budget.prefetch
+        # A source with positions enforces a limit by key only by owning the key's partition, as it keeps an order.
         limits_keys = plan.limiter is not None and plan.limiter.counts_running_by_key
         by_key = limits_keys and plan.capabilities.settlement == "positional"
-        self.handover = Handover(self.worker_pool.slots, plan.subscription.ordered_by is not None, plan.clock, by_key)
-        holds = Holds(plan, flow, self.handover)
-        self._holds = holds
-        surplus = Surplus(plan, life, flow)
-        self._surplus = surplus
-        self._fetcher = Fetcher(plan, life, flow, surplus, Reopener(plan, life, flow, holds), self.handover)
-        self.control = Control(plan, solo or Solo(), life, flow, holds, surplus, self.handover)
-        self.pause = holds.pause
-        self.resume = holds.resume
-        self.stall = Stall(self._progress)
-        self.unstarted = Unstarted(plan, flow)
-        self._examiner = Examiner(plan, life, flow, self._fetcher, self.control, self.stall)
+        self.handover = Handover(self.worker_pool.workers, plan.subscription.ordered_by is not None, plan.clock, by_key)
+        pauses = WorkerPauses(plan, dispatcher, self.handover)
+        self._pauses = pauses
+        prefetch_release = PrefetchRelease(plan, lifecycle, dispatcher)
+        self._prefetch_release = prefetch_release
+        self._fetcher = Fetcher(
+            plan,
+            lifecycle,
+            dispatcher,
+            prefetch_release,
+            SourceReopener(plan, lifecycle, dispatcher, pauses),
+            self.handover,
+        )
+        self.control = PumpController(
+            plan, solo or Solo(), lifecycle, dispatcher, pauses, prefetch_release, self.handover
+        )
+        self.pause = pauses.pause
+        self.resume = pauses.resume
+        self.stall_evidence = StallEvidence(self._progress)
+        self.unstarted = UnstartedMessages(plan, dispatcher)
+        self._diagnoser = PumpDiagnoser(plan, lifecycle, dispatcher, self._fetcher, self.control, self.stall_evidence)
         if plan.recorder is not None:
             plan.recorder.ready = self.worker_pool.ready
         plan.subscription.pump = self.control
@@ -85,152 +95,157 @@ class Pump:
     # -- what observers read
 
     @property
-    def state(self) -> Phase:
+    def state(self) -> PumpPhase:
         """The phase of the pump's life."""
-        return self._life.phase
+        return self._lifecycle.phase
 
     @property
     def error(self) -> BaseException | None:
         """The error that has ended the subscriber, if any."""
-        return self._life.error
+        return self._lifecycle.error
 
     @property
     def in_flight(self) -> int:
         """The number of deliveries that were fetched and are not settled yet."""
-        return self.room.in_flight
+        return self.budget.in_flight
 
     @property
-    def stuck(self) -> bool:
+    def has_stuck_threads(self) -> bool:
         """Whether handlers still run in threads after the drain.
 
         The source then stays open, because closing it would give the messages of these handlers to other processes.
         """
-        return self.worker_pool.stuck
+        return self.worker_pool.has_stuck_threads
 
     def diagnose(self) -> Diagnosis:
         """Return the state of the subscriber, with its reason. Thread-safe."""
-        return self._examiner.diagnose()
+        return self._diagnoser.diagnose()
 
     def health(self) -> Health:
         """Return whether the subscriber can deliver messages. Thread-safe."""
-        found = self.diagnose()
-        return self.source.health() if found.ok else Health(False, found.reason)
+        diagnosis = self.diagnose()
+        return self.source.health() if diagnosis.ok else Health(False, diagnosis.reason)
 
     def _progress(self) -> Hashable:
-        """Return a value that changes when a handler begins or a message ends. Thread-safe."""
+        """Return a value that changes when a handler starts or a message gets its outcome. Thread-safe."""
         counters = self.counters
-        starts = frozenset([slot.started for slot in list(self.worker_pool.slots)])
+        starts = frozenset([worker.started_at for worker in list(self.worker_pool.workers)])
         return starts, counters.acked, counters.retried, counters.dropped, counters.dead
 
-    # -- start and end
+    # -- start and drain
 
     async def open(self, connection: Connection) -> None:
         """Open the source. Raises `BrokerError`."""
         if self.plan.limiter is not None:
             await self.plan.limiter.connect(self.plan.subscription)
-        self.source = await self._life.open(connection, self.plan.subscription)
+        self.source = await self._lifecycle.open(connection, self.plan.subscription)
         self.control.source = self.source
 
     def start(self) -> None:
-        """Begin to fetch, handle and settle."""
-        self._life.begin()
+        """Start to fetch, handle and settle. Call `open` first."""
+        self._lifecycle.mark_live()
         self.control.solo.join(self.control)
         if self.plan.limiter is not None:
-            self.plan.limiter.open(self.lanes.now, lambda: self.worker_pool.ready, supervisor_of(self.source))
+            self.plan.limiter.open(self.lanes.end_delay, lambda: self.worker_pool.ready, supervisor_of(self.source))
         if self.plan.streak is not None:
             self.plan.streak.start(lambda: self.counters.acked)
-        if (member := self.worker_pool.member) is not None:
+        if (quota_member := self.worker_pool.quota_member) is not None:
             per_call = self.plan.batch.size if self.plan.batch else 1
-            member.open(self.worker_pool, per_call, self.room.free.set)
+            quota_member.open(self.worker_pool, per_call, self.budget.capacity_signal.set)
         self.worker_pool.start()
-        self._life.spawn("fetching", self._fetcher.run())
-        self._life.spawn("settling", self.settler.run(self.source))
+        self._lifecycle.spawn("fetching", self._fetcher.run())
+        self._lifecycle.spawn("settling", self.settler.run(self.source))
 
     def fail(self, error: BaseException) -> None:
         """End the subscriber because of an error."""
-        self._life.fail(error)
+        self._lifecycle.fail(error)
 
-    async def until_quiet(self) -> None:
-        """After `pause`, wait until no handler runs. The other messages go back meanwhile if the source can take them,
-        so that an operator can count and discard them."""
-        while not await self._holds.quiesce(_LOOK):
-            if self._holds.is_only_paused:
-                self._surplus.give_back_shelf()
+    async def wait_until_idle(self) -> None:
+        """After `pause`, wait until no handler runs.
+
+        The other messages are released meanwhile if the source can take them, so that an operator can count and discard
+        them.
+        """
+        while not await self._pauses.quiesce(_RELEASE_INTERVAL):
+            if self._pauses.is_only_by_operator:
+                self._prefetch_release.release_paused()
 
     async def drain(self, deadline: float, leave_threads: bool = False) -> None:
         """Stop fetching, let handlers finish until `deadline`, and cancel the others. Then flush and close the source.
 
         Handlers in threads are awaited, however long they take. With `leave_threads` they are left running; see
-        `WorkerPool.end`.
+        `WorkerPool.stop`.
 
-        `Source.close` releases the messages that have not begun, without counting an attempt. Errors of the source are
-        logged, and the drain continues.
+        `Source.close` releases the messages that have not started, without counting an attempt. Errors of the source
+        are logged, and the drain continues.
         """
-        self._life.begin_drain()
+        self._lifecycle.mark_draining()
         if self.plan.limiter is not None:
             self.plan.limiter.interrupt(close=True)
             self.plan.limiter.deadline = deadline
         if leave_threads:
-            self.worker_pool.leave_threads_after = deadline
-        if self._life.has_begun and self.plan.capabilities.settlement == "positional":
-            await self._end_what_holds_back(deadline)
-        # The queued messages are not abandoned yet, because the source may take them back while it stops.
-        self._holds.hold()
-        await self._safely("stop", self.source.stop(), GRACE)
-        self.worker_pool.abandon()
-        if self._life.has_begun:
-            last = await self._end_tasks(deadline)
-            left = last - asyncio.get_running_loop().time()
-            await self._safely("flush", self.source.flush(last), left + GRACE)
-        if self.worker_pool.member is not None:
-            self.worker_pool.member.close()
+            self.worker_pool.abandon_threads_after = deadline
+        if self._lifecycle.has_started and self.plan.capabilities.settlement == "positional":
+            await self._finish_gaps_in_log(deadline)
+        # The queued messages are only paused, and not discarded yet, because the source may reclaim them while it
+        # stops.
+        self._pauses.pause_for_source()
+        await self._run_drain_step("stop", self.source.stop(), GRACE_SECONDS)
+        self.worker_pool.discard_unstarted()
+        if self._lifecycle.has_started:
+            settle_deadline = await self._stop_tasks(deadline)
+            seconds_left = settle_deadline - asyncio.get_running_loop().time()
+            await self._run_drain_step("flush", self.source.flush(settle_deadline), seconds_left + GRACE_SECONDS)
+        if self.worker_pool.quota_member is not None:
+            self.worker_pool.quota_member.close()
         if self.plan.limiter is not None:
-            await self._safely("giving its rate back", self.plan.limiter.close(), GRACE)
-        if not self.stuck:
+            await self._run_drain_step("giving its rate back", self.plan.limiter.close(), GRACE_SECONDS)
+        if not self.has_stuck_threads:
             self.control.solo.quit(self.control)
-            await self._safely("close", self.source.close(), GRACE)
-            await supervisor_of(self.source).cancel(GRACE)  # a broker may open the same object again
-        self.lanes.cancel(lambda delivery: True)
+            await self._run_drain_step("close", self.source.close(), GRACE_SECONDS)
+            await supervisor_of(self.source).cancel(GRACE_SECONDS)  # a broker may open the same object again
+        self.lanes.cancel_delays(lambda delivery: True)
         if self.plan.streak is not None:
-            self.plan.streak.end()
-        self._life.end()
+            self.plan.streak.reset()
+        self._lifecycle.mark_stopped()
 
-    async def _end_what_holds_back(self, deadline: float) -> None:
+    async def _finish_gaps_in_log(self, deadline: float) -> None:
         """In a log, handle the unfinished messages that come before a message that is already settled.
 
         The stored position cannot pass an unfinished message, so the next process would repeat the settled ones.
         """
         loop = asyncio.get_running_loop()
-        self._holds.hold()
-        await self._safely("stop", self.source.stop(), GRACE)
-        if not await self._holds.quiesce(deadline - loop.time()):
+        self._pauses.pause_for_source()
+        await self._run_drain_step("stop", self.source.stop(), GRACE_SECONDS)
+        if not await self._pauses.quiesce(deadline - loop.time()):
             return
-        rest = self.source.remainder(deadline - loop.time())
+        remainder = self.source.remainder(deadline - loop.time())
         while True:
-            self.room.enter(len(rest))
-            self.worker_pool.arrive(rest)
-            quiet = await self._holds.quiesce(deadline - loop.time(), self.source.holds_back)
-            if not quiet or not (rest := self.source.remainder(deadline - loop.time())):
+            self.budget.add_in_flight(len(remainder))
+            self.worker_pool.enqueue(remainder)
+            is_idle = await self._pauses.quiesce(deadline - loop.time(), self.source.holds_back)
+            if not is_idle or not (remainder := self.source.remainder(deadline - loop.time())):
                 return
 
-    async def _end_tasks(self, deadline: float) -> float:
-        """End the workers, the fetcher and the settler. Return the deadline for the last settlements."""
+    async def _stop_tasks(self, deadline: float) -> float:
+        """Stop the workers, the fetcher and the settler. Return the deadline for the last settlements."""
         loop = asyncio.get_running_loop()
         self._fetcher.stop()
-        await self.worker_pool.end(deadline)
-        last = max(deadline, loop.time() + GRACE)
-        await self.settler.drain(last)
-        if not await self._life.tasks.wait(last - loop.time() + 1.0):
+        await self.worker_pool.stop(deadline)
+        settle_deadline = max(deadline, loop.time() + GRACE_SECONDS)
+        await self.settler.drain(settle_deadline)
+        if not await self._lifecycle.tasks.wait(settle_deadline - loop.time() + 1.0):
             self.log(logging.WARNING, "the source does not answer; its call is cancelled")
-            await self._life.tasks.cancel(GRACE)
+            await self._lifecycle.tasks.cancel(GRACE_SECONDS)
         if unsettled := self.settler.unsettled:
             text = "the drain ends without having settled %s, which may be delivered again"
             self.log(logging.WARNING, text, counted(len(unsettled), "finished message"))
-        return last
+        return settle_deadline
 
-    async def _safely(self, what: str, step: Coroutine[Any, Any, None], seconds: float) -> None:
+    async def _run_drain_step(self, name: str, step: Coroutine[Any, Any, None], seconds: float) -> None:
+        """Await one step of a drain for at most `seconds`. An error or a timeout is logged, and not raised."""
         try:
             async with asyncio.timeout(seconds):
                 await step
         except Exception as error:  # Even after a bug in the source, the remaining steps must run.
-            self.log(logging.WARNING, "%s: %s: %s", what, type(error).__name__, error, error=error)
+            self.log(logging.WARNING, "%s: %s: %s", name, type(error).__name__, error, error=error)

@@ -1,22 +1,24 @@
-"""Settles finished deliveries in groups.
+"""Passes the outcomes of finished deliveries to their source, in groups. This is the last step of a pump.
 
 Theory of operation
     Workers append to one list. One task settles the whole list in one round trip while the next group gathers. If a
-    worker is idle, it settles at once. While all workers are busy, a *small* group waits eight times as long as the
+    worker is idle, it settles at once. While all workers are busy, a *small* group *lingers* eight times as long as the
     last settlement took (at most 20 ms). Otherwise one worker with a handler of 100 us would cause a commit per
     message.
 
     A settlement that is only sent takes no time here, although the server pays for it. Such a group gathers for 20 ms,
-    but only while four times as many messages are ready. The server replaces settled messages, and the workers must
-    not run out of work before those arrive.
+    but only while four times as many messages are ready. The server replaces settled messages, and the workers must not
+    run out of work before those arrive.
 
-    If the source cannot be reached, the group is settled again after a pause. None of it has taken effect.
+    If the source cannot be reached, the group is settled again after a backoff. None of it has taken effect.
 
-    Some sources cannot move a dead letter. Then `bury` publishes it, waits for the confirm, and acknowledges the
-    original. The lane continues meanwhile. Publishing is retried while that can help. If the broker refuses the message
-    or the connection, only a person can solve it. Then neither a drain nor a rebalance waits for it.
+    Some sources cannot move a dead letter. Then `Settler.publish_dead_letter` publishes it, waits for the confirm, and
+    acknowledges the original. Later messages of its key continue meanwhile. Publishing is retried while that can help.
+    If the broker refuses the message or the connection, only a person can solve it. Then neither a drain nor a
+    rebalance waits for it.
 
-    The deliveries of a handler in ``on_dead_letter=`` are never removed. They end as dead letters, to be listed.
+    The deliveries of a handler in ``on_dead_letter=`` are never removed. They are *passed on*: they end as dead
+    letters, to be listed.
 """
 
 from __future__ import annotations
@@ -34,18 +36,18 @@ from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop
 from streamfw.util.printable import one_line
 
 from .connecting.reachability import Reachability
-from .state.plan import Recorder
+from .state.plan import OutcomeRecorder
 
-PACE = 8.0  # times the duration of the last settlement
-MOST_PACE = 0.02  # seconds
-BLOCKED = 0.5  # seconds before a settlement is retried that the server holds up
-MOST_REPEATED = 100  # dead letters without a route or room that are published again and again; the others wait for them
-BURIED = Ack()  # ends the original of a dead letter, and does not count as acknowledged by a handler
-PASSED_ON = DeadLetter()  # follows a success of ``on_dead_letter=``; without a reason, the letter keeps its own
-PUBLISHED = Ack()  # ends the original of such a letter
+LINGER_FACTOR = 8.0  # times the duration of the last settlement
+MAX_LINGER_SECONDS = 0.02
+BLOCKED_RETRY_SECONDS = 0.5  # seconds before a settlement is retried that the server has blocked
+MAX_REPUBLISHED = 100  # stuck dead letters that are published again and again; the others wait for them
+DEAD_LETTERED = Ack()  # settles the original of a dead letter, and does not count as acknowledged by a handler
+PASSED_ON = DeadLetter()  # follows a success of ``on_dead_letter=``; without a reason, the dead letter keeps its own
+PASSED_ON_PUBLISHED = Ack()  # settles the original of such a dead letter
 
 
-def _stays(error: BaseException | None) -> bool:
+def _needs_operator(error: BaseException | None) -> bool:
     """Return whether only a person can solve an error, because the broker refuses the message or the connection."""
     if isinstance(error, Rejected):
         return True
@@ -54,157 +56,178 @@ def _stays(error: BaseException | None) -> bool:
 
 
 class Settler:
-    """Settles the deliveries in `done`. `settled` is called with the number of settled ones. `may_wait` returns whether
-    a group of a given size is small and all workers are busy.
+    """The task that settles the deliveries in `settle_queue`. `settle_signal` wakes it.
 
-    `stuck` counts the dead letters without a route or room, up to `most_stuck`. `on_stuck` is called when it grows.
-    `passes_on`: every delivery ends as a dead letter. `source_buries`: the source can move one.
-    `ready` is given if the source only sends its settlements. It has the messages that wait for a worker.
+    - `on_settled`: called with the size of a settled group, and with how many of it were no acknowledgements.
+    - `on_errors`: called with the errors of a group, and with how many of them were acknowledgements.
+    - `may_linger`: returns whether a group of a given size is small and all workers are busy.
+    - `dead_letter`: publishes a dead letter, for a source that cannot move one.
+    - `on_trouble`: called with an activity and its error, or with None when it works again.
+    - `max_stuck`: the upper limit of `stuck_letters`. `on_stuck` is called when that count grows.
+    - `recorder`: stores the records of jobs before their messages are settled.
+    - `passes_on`: every delivery ends as a dead letter. `source_moves_letters`: the source can move one.
+    - `ready`: the messages that wait for a worker. It is given only if the source merely sends its settlements.
     """
 
     def __init__(
         self,
-        done: list[Settlement],
-        to_settle: Signal,
+        settle_queue: list[Settlement],
+        settle_signal: Signal,
         *,
-        settled: Callable[[int, int], None],
-        errors: Callable[[Sequence[SettleError], int], None],
-        may_wait: Callable[[int], bool],
+        on_settled: Callable[[int, int], None],
+        on_errors: Callable[[Sequence[SettleError], int], None],
+        may_linger: Callable[[int], bool],
         dead_letter: Callable[[Delivery, DeadLetter], Awaitable[None]] | None,
-        trouble: Callable[[str, BaseException | None], None],
+        on_trouble: Callable[[str, BaseException | None], None],
         clock: Callable[[], float],
         reachability: Reachability,
-        most_stuck: int,
-        recorder: Recorder | None = None,
+        max_stuck: int,
+        recorder: OutcomeRecorder | None = None,
         on_stuck: Callable[[], None] = lambda: None,
         passes_on: bool = False,
-        source_buries: bool = False,
+        source_moves_letters: bool = False,
         ready: Sized | None = None,
     ) -> None:
         self._ready = ready
         self._passes_on = passes_on
-        self._source_buries = source_buries
+        self._source_moves_letters = source_moves_letters
         self._reachability = reachability
         self._recorder = recorder
-        self._done = done
-        self._to_settle = to_settle
-        self._nap = Signal()
-        self._retry = Signal()
-        self._settled = settled
-        self._errors = errors
-        self._may_wait = may_wait
-        self._dead_letter = dead_letter
-        self._trouble = trouble
+        self._queue = settle_queue  # the finished deliveries that no group has taken yet
+        self._settle_signal = settle_signal
+        self._linger_signal = Signal()  # ends the lingering of a small group
+        self._retry_signal = Signal()  # ends the backoff after a failed settlement
+        self._on_settled = on_settled
+        self._on_errors = on_errors
+        self._may_linger = may_linger
+        self._send_dead_letter = dead_letter
+        self._on_trouble = on_trouble
         self._clock = clock  # not the loop's clock, because uvloop counts in milliseconds
-        self._drained = False
-        self._burials = Supervisor()
-        self._refused: set[asyncio.Task[None]] = set()  # of them, the refused ones
-        self._unrouted: set[asyncio.Task[None]] = set()  # of them, those that have found no route or no room
-        self.stuck = 0
-        self._most_stuck = max(most_stuck, MOST_REPEATED)
-        self._repeating = asyncio.Semaphore(MOST_REPEATED)
+        self._is_final_round = False  # no further settlements will come, so `run` returns when it has none
+        self._letter_tasks = Supervisor()  # one task for each dead letter that is being published
+        self._refused_tasks: set[asyncio.Task[None]] = set()  # those of them whose error needs an operator
+        self._stuck_tasks: set[asyncio.Task[None]] = set()  # those of them that have found no route or no capacity
+        self.stuck_letters = 0  # the number of stuck tasks, up to `_max_stuck`
+        self._max_stuck = max(max_stuck, MAX_REPUBLISHED)
+        self._republish_permits = asyncio.Semaphore(MAX_REPUBLISHED)
         self._on_stuck = on_stuck
-        self._ending = False
-        self._resting: set[Signal] = set()  # dead letters that wait for another attempt
-        self.groups = 0
-        self.not_acked = 0  # how many in `done` are not acknowledged by a handler
-        self.give_up_at: float | None = None
+        self._is_draining = False  # whether `drain` was called
+        self._backoff_signals: set[Signal] = set()  # of the dead letters that wait for another attempt
+        self.settled_groups = 0  # the number of completed calls of `Source.settle`
+        self.not_acked = 0  # how many in the queue are not acknowledged by a handler
+        self.give_up_at: float | None = None  # the deadline of the drain, by the loop's clock
         self._settling: Sequence[Settlement] = ()  # the group that the source is settling
         self._recording: Sequence[Settlement] = ()  # that group, while its job records are stored first
         self._blocked: list[Settlement] = []  # settlements that wait for another attempt
-        self.rested: set[Signal] = set()  # waiters until everything is settled
+        self.idle_waiters: set[Signal] = set()  # set when everything is settled
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a finished delivery is not settled yet."""
-        return bool(self._settling or self._done or self._blocked) or len(self._burials.tasks) > len(self._refused)
+        return bool(self._settling or self._queue or self._blocked) or len(self._letter_tasks.tasks) > len(
+            self._refused_tasks
+        )
 
     @property
     def unsettled(self) -> list[Delivery]:
         """The deliveries whose settlements the source has not confirmed yet."""
-        return [settlement.delivery for settlement in (*self._settling, *self._done, *self._blocked)]
+        return [settlement.delivery for settlement in (*self._settling, *self._queue, *self._blocked)]
 
     @property
-    def before_source(self) -> list[Delivery]:
+    def not_yet_at_source(self) -> list[Delivery]:
         """The finished deliveries that wait for their first `Source.settle`, and the lost ones that wait for another.
-        Only this list tells a source not to claim those again."""
+
+        Only this list tells a source not to claim those again.
+        """
         lost = [settlement for settlement in self._blocked if settlement.delivery.lost]
-        return [settlement.delivery for settlement in (*self._done, *self._recording, *lost)]
+        return [settlement.delivery for settlement in (*self._queue, *self._recording, *lost)]
 
     @property
-    def releasing(self) -> bool:
-        """Whether a release waits for its settlement. Ask between two groups."""
-        return any(settlement.outcome is RELEASE for settlement in (*self._done, *self._blocked))
+    def has_pending_release(self) -> bool:
+        """Whether a release waits for its settlement. It is valid only between two groups."""
+        return any(settlement.outcome is RELEASE for settlement in (*self._queue, *self._blocked))
 
     def hurry(self) -> None:
-        """End the pause of a small group, because a worker is idle. Settling makes room for more messages."""
-        if self._nap.waiter is not None:
-            self._nap.set()
-        elif self._ready is not None and self._done:
-            self._to_settle.set()
+        """End the lingering of a small group, because a worker is idle. Settling lets more messages be fetched."""
+        if self._linger_signal.waiter is not None:
+            self._linger_signal.set()
+        elif self._ready is not None and self._queue:
+            self._settle_signal.set()
 
     async def run(self, source: Source) -> None:
-        done = self._done
+        """Settle one group after another, until the drain is over. Raises a `BrokerError` that is not transient."""
+        queue = self._queue
         clock = self._clock
         settled_at = -math.inf
-        pace = 0.0
+        linger_seconds = 0.0
         while True:
-            if not done:
+            if not queue:
                 self._settling = ()
-                self._look_up()
-                if not self._drained:
-                    await self._to_settle.wait()
+                self._notify_idle_waiters()
+                if not self._is_final_round:
+                    await self._settle_signal.wait()
                     continue
-                left = (self.give_up_at or 0.0) - asyncio.get_running_loop().time()
-                if not self._blocked or left <= 0:
+                seconds_left = (self.give_up_at or 0.0) - asyncio.get_running_loop().time()
+                if not self._blocked or seconds_left <= 0:
                     return
-                await self._to_settle.wait_for(left)
+                await self._settle_signal.wait_for(seconds_left)
                 continue
             if self._ready is not None:
-                await self._gather(self._ready, settled_at + MOST_PACE)
-            hurried = self._drained or self.rested
-            if not hurried and self._may_wait(len(done)) and (rest := settled_at + pace - clock()) > 0:
-                await self._nap.wait_for(rest)
-            group = done[:]
-            done.clear()  # always the same list, because workers keep its append
+                await self._gather(self._ready, settled_at + MAX_LINGER_SECONDS)
+            must_hurry = self._is_final_round or self.idle_waiters
+            if (
+                not must_hurry
+                and self._may_linger(len(queue))
+                and (remaining := settled_at + linger_seconds - clock()) > 0
+            ):
+                await self._linger_signal.wait_for(remaining)
+            group = queue[:]
+            queue.clear()  # always the same list, because workers keep its append
             not_acked = self.not_acked
             self.not_acked = 0
             if self._passes_on:
-                group, not_acked = self._pass_on(group)
+                group, not_acked = self._convert_to_dead_letters(group)
                 if not group:
                     continue
             self._settling = group
-            began = clock()
-            if not await self._settle(source, group, not_acked):
+            started_at = clock()
+            if not await self._settle_group(source, group, not_acked):
                 return
             del group  # an idle subscriber keeps no body in memory
             settled_at = clock()
-            pace = min(MOST_PACE, PACE * (settled_at - began))
+            linger_seconds = min(MAX_LINGER_SECONDS, LINGER_FACTOR * (settled_at - started_at))
 
     async def _gather(self, ready: Sized, deadline: float) -> None:
         """Let acknowledgements gather until `deadline`, while four times as many messages are ready."""
-        while len(self._done) * 4 <= len(ready) and not (self._drained or self.rested or self.not_acked):
-            left = deadline - self._clock()
-            if left <= 0:
+        while len(self._queue) * 4 <= len(ready) and not (self._is_final_round or self.idle_waiters or self.not_acked):
+            seconds_left = deadline - self._clock()
+            if seconds_left <= 0:
                 return
-            await self._to_settle.wait_for(left)
+            await self._settle_signal.wait_for(seconds_left)
 
-    def _pass_on(self, group: list[Settlement]) -> tuple[list[Settlement], int]:
-        """Turn removals into dead letters. Return the settlements for the source, and how many are no success."""
-        now: list[Settlement] = []
+    def _convert_to_dead_letters(self, group: list[Settlement]) -> tuple[list[Settlement], int]:
+        """Turn acknowledgements and drops into dead letters, for the subscription of ``on_dead_letter=``.
+
+        Return the settlements for the source, and how many of them are no success.
+        """
+        for_source: list[Settlement] = []
         for settlement in group:
             outcome = settlement.outcome
-            if outcome in (BURIED, PUBLISHED) or not isinstance(outcome, Ack | Drop):
-                now.append(settlement)
+            if outcome in (DEAD_LETTERED, PASSED_ON_PUBLISHED) or not isinstance(outcome, Ack | Drop):
+                for_source.append(settlement)
                 continue
-            letter = PASSED_ON if outcome is ACK else DeadLetter()
-            if self._source_buries:
-                now.append(Settlement(settlement.delivery, letter))
+            dead_letter = PASSED_ON if outcome is ACK else DeadLetter()
+            if self._source_moves_letters:
+                for_source.append(Settlement(settlement.delivery, dead_letter))
             else:
-                self.bury(settlement.delivery, letter)
-        return now, sum(settlement.outcome not in (PASSED_ON, PUBLISHED) for settlement in now)
+                self.publish_dead_letter(settlement.delivery, dead_letter)
+        return for_source, sum(settlement.outcome not in (PASSED_ON, PASSED_ON_PUBLISHED) for settlement in for_source)
 
-    async def _settle(self, source: Source, group: list[Settlement], not_acked: int) -> bool:
+    async def _settle_group(self, source: Source, group: list[Settlement], not_acked: int) -> bool:
+        """Settle a group, and retry while the source is unreachable.
+
+        Return False if the drain's time runs out first.
+        """
         attempt = 0
         while True:
             try:
@@ -216,130 +239,141 @@ class Settler:
             except BrokerError as error:
                 if not error.transient:
                     raise
-                self._trouble("settling", error)
-                if not await self._pause(attempt):
+                self._on_trouble("settling", error)
+                if not await self._back_off(attempt):
                     return False
                 attempt += 1
                 continue
             if attempt:
-                self._trouble("settling", None)
-                self._reachability.works()
-            self.groups += 1
+                self._on_trouble("settling", None)
+                self._reachability.record_reached()
+            self.settled_groups += 1
             if errors and any(isinstance(error, SettleBlocked) for error in errors):
-                group, errors = self._put_off(group, errors)
+                group, errors = self._defer_blocked(group, errors)
                 not_acked = sum(settlement.outcome is not ACK for settlement in group)
             if errors:
-                failed = {id(error.delivery) for error in errors}
-                self._errors(errors, sum(s.outcome is ACK and id(s.delivery) in failed for s in group))
+                failed_ids = {id(error.delivery) for error in errors}
+                self._on_errors(
+                    errors,
+                    sum(settlement.outcome is ACK and id(settlement.delivery) in failed_ids for settlement in group),
+                )
             self._settling = ()
-            self._settled(len(group), not_acked)
+            self._on_settled(len(group), not_acked)
             return True
 
-    def _put_off(
+    def _defer_blocked(
         self, group: list[Settlement], errors: Sequence[SettleError]
     ) -> tuple[list[Settlement], list[SettleError]]:
-        """Retry the blocked settlements after a pause. Return the rest of the group and its errors."""
-        blocked = {id(error.delivery) for error in errors if isinstance(error, SettleBlocked)}
-        later = [settlement for settlement in group if id(settlement.delivery) in blocked]
-        self._blocked += later
-        asyncio.get_running_loop().call_later(BLOCKED, self._take_up, later)
-        rest = [settlement for settlement in group if id(settlement.delivery) not in blocked]
-        return rest, [error for error in errors if not isinstance(error, SettleBlocked)]
+        """Retry the blocked settlements after a delay. Return the rest of the group and its errors."""
+        blocked_ids = {id(error.delivery) for error in errors if isinstance(error, SettleBlocked)}
+        deferred = [settlement for settlement in group if id(settlement.delivery) in blocked_ids]
+        self._blocked += deferred
+        asyncio.get_running_loop().call_later(BLOCKED_RETRY_SECONDS, self._requeue_blocked, deferred)
+        others = [settlement for settlement in group if id(settlement.delivery) not in blocked_ids]
+        return others, [error for error in errors if not isinstance(error, SettleBlocked)]
 
-    def _take_up(self, settlements: list[Settlement]) -> None:
+    def _requeue_blocked(self, settlements: list[Settlement]) -> None:
+        """Put deferred settlements back into the queue. They are the oldest of the blocked ones."""
         del self._blocked[: len(settlements)]
-        self._done += settlements
+        self._queue += settlements
         self.not_acked += sum(settlement.outcome is not ACK for settlement in settlements)
-        self._to_settle.set()
+        self._settle_signal.set()
 
-    async def _pause(self, attempt: int) -> bool:
+    async def _back_off(self, attempt: int) -> bool:
         """Wait before another attempt. Return False if there is no time left."""
-        pause = backoff(attempt)
-        if self.give_up_at is not None and asyncio.get_running_loop().time() + pause > self.give_up_at:
+        delay = backoff(attempt)
+        if self.give_up_at is not None and asyncio.get_running_loop().time() + delay > self.give_up_at:
             return False
-        await self._reachability.pause(self._retry, pause)
+        await self._reachability.back_off(self._retry_signal, delay)
         return True
 
-    def _look_up(self) -> None:
-        for signal in self.rested:
+    def _notify_idle_waiters(self) -> None:
+        for signal in self.idle_waiters:
             signal.set()
 
-    def bury(self, delivery: Delivery, outcome: DeadLetter) -> None:
+    def publish_dead_letter(self, delivery: Delivery, outcome: DeadLetter) -> None:
         """Publish a dead letter and then acknowledge the original, for sources that cannot do both in one step."""
-        task = self._burials.spawn("publishing a dead letter", self._bury(delivery, outcome))
-        task.add_done_callback(self._buried)
+        task = self._letter_tasks.spawn("publishing a dead letter", self._publish_and_ack(delivery, outcome))
+        task.add_done_callback(self._on_letter_task_done)
 
-    def _buried(self, task: asyncio.Task[None]) -> None:
-        self._refused.discard(task)
-        self._unrouted.discard(task)
-        self.stuck = min(len(self._unrouted), self._most_stuck)
+    def _on_letter_task_done(self, task: asyncio.Task[None]) -> None:
+        self._refused_tasks.discard(task)
+        self._stuck_tasks.discard(task)
+        self.stuck_letters = min(len(self._stuck_tasks), self._max_stuck)
 
-    async def _queue_stuck(self, task: asyncio.Task[None]) -> None:
-        """Let other messages pass a dead letter, and wait until it may be published again."""
-        self._unrouted.add(task)
-        self.stuck = min(len(self._unrouted), self._most_stuck)
+    async def _wait_as_stuck(self, task: asyncio.Task[None]) -> None:
+        """Count a dead letter as stuck, so that other messages pass it, and wait until it may be published again."""
+        self._stuck_tasks.add(task)
+        self.stuck_letters = min(len(self._stuck_tasks), self._max_stuck)
         self._on_stuck()
-        await self._repeating.acquire()
-        task.add_done_callback(lambda _: self._repeating.release())
+        await self._republish_permits.acquire()
+        task.add_done_callback(lambda _: self._republish_permits.release())
 
-    async def _bury(self, delivery: Delivery, outcome: DeadLetter) -> None:
-        assert self._dead_letter is not None
+    async def _publish_and_ack(self, delivery: Delivery, outcome: DeadLetter) -> None:
+        """Publish a dead letter until that works, and then queue the acknowledgement of its original.
+
+        During a drain, it gives up after an error that needs an operator. The original then stays unsettled.
+        """
+        assert self._send_dead_letter is not None
         task = asyncio.current_task()
         assert task is not None
-        trouble = f"the dead letter of message {one_line(delivery.message_id)}"
+        activity = f"the dead letter of message {one_line(delivery.message_id)}"
         attempt = 0
         while True:
             try:
                 if self._recorder is not None:
                     await self._recorder.store(())
-                await self._dead_letter(delivery, outcome)
+                await self._send_dead_letter(delivery, outcome)
                 break
             except Exception as error:  # any error of the publish; the original stays until the confirm
-                self._trouble(trouble, error)
-                if isinstance(error, Unroutable | Blocked) and task not in self._unrouted:
-                    await self._queue_stuck(task)
-                if _stays(error):
-                    if self._ending:
+                self._on_trouble(activity, error)
+                if isinstance(error, Unroutable | Blocked) and task not in self._stuck_tasks:
+                    await self._wait_as_stuck(task)
+                if _needs_operator(error):
+                    if self._is_draining:
                         return
-                    self._refused.add(task)
-                    self._look_up()
+                    self._refused_tasks.add(task)
+                    self._notify_idle_waiters()
                 else:
-                    self._refused.discard(task)
-                await self._rest(attempt)
+                    self._refused_tasks.discard(task)
+                await self._back_off_letter(attempt)
                 attempt += 1
-        self._refused.discard(task)
+        self._refused_tasks.discard(task)
         if attempt:
-            self._trouble(trouble, None)
-        self._done.append(Settlement(delivery, PUBLISHED if outcome is PASSED_ON else BURIED))
+            self._on_trouble(activity, None)
+        self._queue.append(Settlement(delivery, PASSED_ON_PUBLISHED if outcome is PASSED_ON else DEAD_LETTERED))
         self.not_acked += 1
-        self._to_settle.set()
+        self._settle_signal.set()
 
-    async def _rest(self, attempt: int) -> None:
-        """Wait before the next attempt for a dead letter. A drain ends the pause."""
-        pause = backoff(attempt)
-        if self._ending:
-            await asyncio.sleep(pause)
+    async def _back_off_letter(self, attempt: int) -> None:
+        """Wait before the next attempt for a dead letter. A drain ends a wait that has begun."""
+        delay = backoff(attempt)
+        if self._is_draining:
+            await asyncio.sleep(delay)
             return
         woken = Signal()
-        self._resting.add(woken)
+        self._backoff_signals.add(woken)
         try:
-            await self._reachability.pause(woken, pause)
+            await self._reachability.back_off(woken, delay)
         finally:
-            self._resting.discard(woken)
+            self._backoff_signals.discard(woken)
 
     async def drain(self, deadline: float) -> None:
-        """Settle the rest, until `deadline` (of the loop's clock)."""
+        """Finish the dead letters that are being published, and let `run` settle the rest and return.
+
+        Both get the time until `deadline` (of the loop's clock).
+        """
         loop = asyncio.get_running_loop()
-        self._ending = True
-        if self._passes_on:  # their burials must begin before the wait
-            self._done[:], _ = self._pass_on(self._done)
-        for woken in self._resting:
+        self._is_draining = True
+        if self._passes_on:  # their dead letters must be under way before the wait
+            self._queue[:], _ = self._convert_to_dead_letters(self._queue)
+        for woken in self._backoff_signals:
             woken.set()
-        await self._burials.wait(max(0.0, deadline - loop.time()))
-        await self._burials.cancel()
+        await self._letter_tasks.wait(max(0.0, deadline - loop.time()))
+        await self._letter_tasks.cancel()
         # The workers have ended, but their last callbacks may still run.
-        self._drained = True
+        self._is_final_round = True
         self.give_up_at = deadline
-        self._to_settle.set()
-        self._nap.set()
-        self._retry.set()
+        self._settle_signal.set()
+        self._linger_signal.set()
+        self._retry_signal.set()

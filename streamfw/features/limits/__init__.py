@@ -1,4 +1,4 @@
-"""Keeps each `Limit` of a subscriber.
+"""Enforces each `Limit` of a subscriber.
 
 `keepers` decides who keeps a limit, and `limiter` makes handlers wait. A `gate` counts in one process, and
 `reservations` counts over all processes in a store. What a back end supplies is in `streamfw.contracts.limits`.

@@ -1,4 +1,8 @@
-"""The state of one limit in one process."""
+"""The state of one `Limit` in one process. It is called a *gate*, because a handler must pass it to start.
+
+A limit with ``per=`` is a *rate*, and counts the starts within that period. One without counts the running handlers,
+each of which needs a *permit*. `Limiter` passes the gates, and `Reservations` keeps them in step with a store.
+"""
 
 from __future__ import annotations
 
@@ -9,27 +13,29 @@ import msgspec
 
 from streamfw.contracts.limits import Limit
 
-__all__ = ["Gate", "Lease", "TimeSlice"]
+__all__ = ["Gate", "PermitLease", "TimeSlice"]
 
-SPARES = 30.0  # seconds after the last begin for which a process may keep unused permits
+SPARE_PERMIT_SECONDS = 30.0  # how long after the last start a process may keep unused permits
 
 
-class Lease(msgspec.Struct):
-    """The permits of one gate in a store.
+class PermitLease(msgspec.Struct):
+    """The permits of one gate that a store has granted to this process. Times are those of the event loop.
 
-    - `permits`: those that the store counts for this process, since `renewed_at`. `wanted`: more, for waiting workers.
-    - `fresh`: one was granted or used since the last look for unused ones.
-    - `waits`: the last request has left it without any. `contended`: other processes were waiting then.
-    - `in_broker`: the store is the subscriber's own broker. Unused permits then stay until `spares_until`, but not
-      before `scarce_until`.
+    - `permits`: how many the store counts for this process, since `renewed_at`.
+    - `wanted`: how many more to request, for waiting workers.
+    - `is_fresh`: a permit was granted or used since the last check for unused ones.
+    - `is_waiting`: the last request has left the process without any permit.
+    - `is_contended`: other processes were waiting at that request.
+    - `in_broker`: the store is the subscriber's own broker. Unused permits, the *spares*, then stay until
+      `spares_until`. But none stay before `scarce_until`, because another process may have lacked one.
     """
 
     permits: int = 0
     wanted: int = 1
     renewed_at: float = -math.inf
-    fresh: bool = False
-    waits: bool = False
-    contended: bool = False
+    is_fresh: bool = False
+    is_waiting: bool = False
+    is_contended: bool = False
     in_broker: bool = False
     spares_until: float = -math.inf
     scarce_until: float = -math.inf
@@ -40,28 +46,28 @@ class Lease(msgspec.Struct):
 
 
 class TimeSlice(msgspec.Struct):
-    """The time slice of one process at a rate.
+    """The state of this process at a rate that processes use in turns.
 
-    - `waits`: its last request was refused. `over`: another process waits, so the next request is left out.
-    - `look_at`: when it looks for waiting processes again.
+    - `is_waiting`: its last request was refused.
+    - `is_over`: its turn has ended because another process waits, so its next request reserves nothing.
+    - `check_at`: when it checks for waiting processes again.
     """
 
-    waits: bool = False
-    over: bool = False
-    look_at: float = -math.inf
+    is_waiting: bool = False
+    is_over: bool = False
+    check_at: float = -math.inf
 
 
 class Gate:
     """One limit, of the whole subscriber or of one `key`. Times are those of the event loop.
 
-    `count` is this process's share. For a stored rate, `reserved` handlers may begin until `reserved_until`, and the
+    `count` is this process's share. For a stored rate, `reserved` handlers may start until `reserved_until`, and the
     store is not asked again before `refused_until`. If the store also counts running handlers, `lease` has this
     process's permits. A rate at which processes take turns has a `time_slice`.
     """
 
     __slots__ = (
         "_running",
-        "begins",
         "count",
         "key",
         "lease",
@@ -69,59 +75,63 @@ class Gate:
         "refused_until",
         "reserved",
         "reserved_until",
+        "start_times",
         "stored",
         "time_slice",
     )
 
     def __init__(self, limit: Limit, key: str | None = None, stored: bool = False) -> None:
-        self.lease = Lease() if stored and limit.per is None else None
+        self.lease = PermitLease() if stored and limit.per is None else None
         self.limit = limit
-        self.count = limit.count
+        self.count = limit.count  # this process's share of `limit.count`
         self.key = key
-        self.stored = stored or limit.is_shared_rate
+        self.stored = stored or limit.is_shared_rate  # whether a store must grant each start
         self.time_slice: TimeSlice | None = None
-        self._running = 0
-        self.reserved = 0
-        self.begins: deque[float] = deque()  # within the last `per` seconds
-        self.reserved_until = -math.inf
-        self.refused_until = -math.inf
+        self._running = 0  # the running handlers; not counted for a rate
+        self.reserved = 0  # starts that the store has granted, and that are still unused
+        self.start_times: deque[float] = deque()  # within the last `per` seconds
+        self.reserved_until = -math.inf  # when `reserved`, or the permits of `lease`, can no longer be used
+        self.refused_until = -math.inf  # no new request before this time
 
-    def pause(self, now: float) -> float:
-        """Return the seconds until another handler may begin. Infinite: when one has ended, or with more permits."""
+    def delay(self, now: float) -> float:
+        """Return the seconds until another handler may start.
+
+        The result is infinite if that needs the end of a running handler, or more permits.
+        """
         if self.used(now) < self.count:
             if self.lease is not None and not self.needs_reservation(now):
                 return 0.0
             return max(0.0, self.refused_until - now)
         if self.limit.per is None or not self.count:
             return math.inf
-        return self.begins[-self.count] + self.limit.per - now
+        return self.start_times[-self.count] + self.limit.per - now
 
     def needs_reservation(self, now: float) -> bool:
-        """Return whether the store must be asked before a handler begins."""
+        """Return whether the store must be asked before a handler starts."""
         if self.lease is not None:
             return self._running >= self.lease.permits or now >= self.reserved_until
         return not (self.reserved and now < self.reserved_until) and self.stored
 
-    def begin(self, now: float) -> None:
-        """Note that a handler begins."""
+    def record_start(self, now: float) -> None:
+        """Count a handler that starts."""
         if self.limit.per is None:
             self._running += 1
             if self.lease is not None:
-                self.lease.fresh = True
-                self.lease.spares_until = now + SPARES
+                self.lease.is_fresh = True
+                self.lease.spares_until = now + SPARE_PERMIT_SECONDS
         else:
-            self.begins.append(now)
+            self.start_times.append(now)
             self.reserved = max(0, self.reserved - 1)
 
-    def end(self) -> None:
-        """Note that a handler has ended."""
+    def record_end(self) -> None:
+        """Stop counting a handler that has ended. A rate counts only starts, so it does not change."""
         if self.limit.per is None:
             self._running -= 1
 
     def used(self, now: float) -> int:
-        """Return how much of the limit is in use."""
+        """Return how much of the limit is in use: the running handlers, or for a rate the starts within its period."""
         if self.limit.per is None:
             return self._running
-        while self.begins and self.begins[0] + self.limit.per <= now:
-            self.begins.popleft()
-        return len(self.begins)
+        while self.start_times and self.start_times[0] + self.limit.per <= now:
+            self.start_times.popleft()
+        return len(self.start_times)

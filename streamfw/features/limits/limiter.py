@@ -1,17 +1,19 @@
-"""Keeps the limits of a subscriber; see `Limit`.
+"""Enforces the limits of a subscriber while it runs; see `Limit`.
 
-Theory of operation
-    Each limit is a *gate*, which knows how many handlers run, or when the last ones began. For limits of the whole
-    subscriber, a worker waits before its handler begins. So no more messages are fetched than can be handled soon.
-    For limits of a key, the message waits instead, and its worker takes another one. A handler passes all
-    its gates at the moment it begins, so a wait for one limit uses up nothing of another.
+Each limit is a *gate*, which knows how many handlers run, or when the last ones started. For limits of the whole
+subscriber, a worker waits before its handler starts. So no more messages are fetched than can be handled soon. For
+limits of a key, the message is *parked* instead: it waits without a worker, which takes another one. A handler passes
+all its gates at the moment it starts, so a wait for one limit uses up nothing of another.
 
-    If a limit holds over several processes, the source says how many permits this one has (`Permits`). Rates
-    are also stored (`Reservations`), and so are the kinds of limits that the source cannot divide.
+A parked message may also be *deferred*: it goes back to its source as a retry with a short delay.
 
-    The waiters of a lock stay in their table, if the source asks for the permits before it claims (`Locks`).
+If a limit applies over several processes, the source says how many permits this one has (`Permits`). Rates are also
+stored (`Reservations`), and so are the kinds of limits that the source cannot divide.
 
-    The subscription of a template always has a limiter, whose last gate is the `Crew` of that template.
+A *lock* is a `NamedLimit` of one running handler per key. The messages that wait for a lock stay in their table, if the
+source requests the permits before it claims (`Locks`).
+
+The subscription of a template always has a limiter, whose last gate is the `WorkerQuota` of that template.
 """
 
 from __future__ import annotations
@@ -26,118 +28,133 @@ from typing import Any
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.contracts.limits import Limit, LimitKind, NamedLimit
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.message import JOB
+from streamfw.message import JOB_HEADER
 from streamfw.outcome import NotYet
 from streamfw.vocabulary.middleware import Call
 
-from .crew import Crew
-from .crew_member import CrewMember
+from .crew import WorkerQuota
+from .crew_member import QuotaMember
 from .gate import Gate
-from .reservations import MOST, Reservations
+from .reservations import MAX_GATES_PER_REQUEST, Reservations
 
-__all__ = ["Limiter", "by_key", "limited"]
+__all__ = ["Limiter", "choose_by_key", "with_limits"]
 
-_PARKED = 3600.0  # seconds after which a parked message looks again by itself
-_INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting is tried again
-_MANY = 1000  # keys from which unused ones are looked for
-_CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
-_SOON = 0.25  # seconds of work whose keys are reserved together
-# seconds; see `Limiter.send_away`.
-_AWAY = 1.0
-_LONGEST_AWAY = 300.0
-_APART = 0.005
-_INSTANT = 1e-6  # the shortest timer
+_PARKED_DELAY = 3600.0  # seconds after which a parked message is tried again, if its key has not resumed it
+_INTERRUPTED_DELAY = 0.05  # seconds until a message whose worker had to stop waiting is tried again
+_PRUNE_KEYS_FROM = 1000  # the number of keys from which unused ones are removed
+_RESUME_TIMEOUT = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
+_RESERVE_AHEAD_SECONDS = 0.25  # how much upcoming work has its keys reserved in one request
+# The delays of deferred messages, in seconds; see `Limiter.defer_to_source`.
+_MIN_DEFER_DELAY = 1.0
+_MAX_DEFER_DELAY = 300.0
+_MAX_DEFER_SPACING = 0.005  # between two messages of a key
+_MIN_TIMER_SECONDS = 1e-6
 
 
-class _Key:
-    """The gates of one key, and its waiting messages. `called` was resumed and has not begun yet."""
+class _KeyState:
+    """The gates of one key, and its waiting messages. Times are those of the event loop."""
 
-    __slots__ = ("away_until", "begun_at", "called", "gates", "parked", "timer")
+    __slots__ = ("deferred_until", "gates", "last_start_at", "parked", "resumed", "timer")
 
     def __init__(self, name: str, limits: Iterable[Limit], is_stored: Callable[[Limit], bool]) -> None:
         self.gates = [Gate(limit, name, is_stored(limit)) for limit in limits]
-        self.parked: OrderedDict[int, Delivery] = OrderedDict()
-        self.called: Delivery | None = None
-        self.timer: asyncio.TimerHandle | None = None
-        self.begun_at = -math.inf
-        self.away_until = -math.inf
+        self.parked: OrderedDict[int, Delivery] = OrderedDict()  # by their `id`, in order
+        self.resumed: Delivery | None = None  # the message that was resumed, and has not started yet
+        self.timer: asyncio.TimerHandle | None = None  # resumes the next parked message
+        self.last_start_at = -math.inf
+        self.deferred_until = -math.inf  # when its last deferred message is due again
 
 
 class Limiter:
-    """The limits of one subscriber, also over a pause. It is the `Permits` of its source, except for the kinds
-    `in_store`, which `reservations` alone keeps. They may also take over the limits of the group; see `connect`."""
+    """The limits of one subscriber. It outlasts a pause of that subscriber.
+
+    It implements `Permits` for the source, except for the kinds of limits in `in_store`, which `reservations` alone
+    enforces. The reservations may also take over the limits of the group; see `connect`.
+    """
 
     def __init__(
         self, limits: Sequence[Limit], reservations: Reservations | None = None, in_store: Collection[LimitKind] = ()
     ) -> None:
+        # The limits that other subscribers share, by their `id`.
         self._shared = reservations.shared if reservations is not None else {}
         limits = _strictest(limits, self._shared)
-        self._in_store = in_store
-        self._of_keys = [limit for limit in limits if limit.by == "key"]
+        self._stored_kinds = in_store
+        self._key_limits = [limit for limit in limits if limit.by == "key"]
+        # Those for the whole subscriber.
         self._gates = [Gate(limit, None, self._is_stored(limit)) for limit in limits if limit.by is None]
 
+        # The permits that the source divides among the group's processes; see `Permits`.
         self.total = None if "group" in in_store else _total_of_group(limits)
-        self._of_group = [] if self.total is None else [gate for gate in self._gates if gate.limit.kind]
+        # Those of `_gates` that apply over all processes.
+        self._group_gates = [] if self.total is None else [gate for gate in self._gates if gate.limit.kind]
+        # All messages of a key must go to one process; see `Permits`.
         self.by_key = "key" not in in_store and any(map(_needs_one_process_per_key, limits))
-        self.running_per_key = _running_per_key(limits)
+        self.running_per_key = _running_per_key(limits)  # the most handlers of one key at a time, or None
         self.counts_running_by_key = self.by_key and self.running_per_key is not None
-        self.only_named_keys = all(map(_is_named_key, limits))
+        self.only_named_keys = all(map(_is_named_key, limits))  # every limit is a `NamedLimit` by key
         self._are_locks = all(map(_is_lock, limits))
-        self.are_claimed = False
-        self.awaited: Collection[str] = ()
+        self.are_claimed = False  # set by a source that reserves the locks before it claims; see `Locks`
+        self.awaited: Collection[str] = ()  # set by such a source: the keys whose messages its last claim has skipped
 
-        stores = self._of_group or any(self._is_stored(one) or one.is_shared_rate for one in limits)
-        self._reservations = reservations if stores else None
-        self._stored: Reservations | None = None  # the same, if it has a store
-        self._resume: Callable[[Delivery], bool] = lambda message: False
-        self._upcoming: Callable[[], Iterable[Delivery]] = tuple
-        self._keys: dict[str, _Key] = {}
-        self._many = _MANY
-        self._line: OrderedDict[Signal, Delivery | None] = OrderedDict()  # the workers that wait
-        self._recent: deque[float] = deque(maxlen=MOST)  # the last begins
-        self._away: Counter[int] = Counter()  # messages at their source, by the monotonic second of their return
-        self._all_back_at = -math.inf  # when the last of them is due again, by the monotonic clock
-        self._new_pause = 0.0  # the longest of their pauses that `_all_back_at` does not include yet
-        self._open = True
+        needs_store = self._group_gates or any(self._is_stored(limit) or limit.is_shared_rate for limit in limits)
+        self._reservations = reservations if needs_store else None  # None if no limit can be stored
+        self._active_reservations: Reservations | None = None  # the same, once `connect` has found a store
+        self._resume: Callable[[Delivery], bool] = lambda message: False  # see `open`
+        self._upcoming: Callable[[], Iterable[Delivery]] = tuple  # see `open`
+        self._keys: dict[str, _KeyState] = {}  # by the key of the messages
+        self._prune_at_size = _PRUNE_KEYS_FROM  # the size of `_keys` at which unused ones are removed
+        # The workers that wait, in order, each with its message. A batch has None.
+        self._waiting_workers: OrderedDict[Signal, Delivery | None] = OrderedDict()
+        # Times of the last starts that had a key.
+        self._recent_starts: deque[float] = deque(maxlen=MAX_GATES_PER_REQUEST)
+        # The number of deferred messages, by the second of the monotonic clock in which they are due again.
+        self._deferred_counts: Counter[int] = Counter()
+        self._all_back_at = -math.inf  # when the last deferred message is due again, by the monotonic clock
+        self._uncounted_delay = 0.0  # the longest of their delays that `_all_back_at` does not include yet
+        self._is_open = True  # False once the pump stops
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
-        self.member: CrewMember | None = None
+        self.member: QuotaMember | None = None  # only the subscription of a template has one
 
-    def join(self, crew: Crew) -> None:
-        """Also wait for a worker of a template."""
-        self.member = CrewMember(crew, self._wake)
+    def join_quota(self, quota: WorkerQuota) -> None:
+        """Make each handler also wait for a worker of its template."""
+        self.member = QuotaMember(quota, self._wake_first_worker)
         self.only_named_keys = False
 
     @property
-    def waits_for_crew(self) -> bool:
+    def waits_for_quota(self) -> bool:
         """Whether the subscription waits for a worker of its template."""
         return self.member is not None and self.member.is_waiting
 
-    def caps(self, workers: int) -> bool:
-        """Return whether a limit for each process would let no further worker run."""
+    def caps_workers_at(self, workers: int) -> bool:
+        """Return whether a limit for each process lets no more than `workers` handlers run, so more workers would not
+        help.
+        """
         limits = [gate.limit for gate in self._gates]
-        return any(one.each_process and one.per is None and one.count <= workers for one in limits)
+        return any(limit.each_process and limit.per is None and limit.count <= workers for limit in limits)
 
     def _is_stored(self, limit: Limit) -> bool:
-        return limit.kind in self._in_store or id(limit) in self._shared
+        return limit.kind in self._stored_kinds or id(limit) in self._shared
 
     # -- for the pump
 
     async def connect(self, subscription: Subscription) -> None:
-        """Find the store of the rates, before the source opens. If the group's limits can be reserved, the source gets
-        no `total` to divide. Raises `BrokerError`."""
+        """Find the store of the rates, before the source opens. Raises `BrokerError`.
+
+        If the permits of the group can be reserved in the broker, the source gets no `total` to divide.
+        """
         if self._reservations is None:
             return
         has_locks = self._are_locks and self.keeps_jobs_at_source and subscription.ordered_by is None
         subscription.locks = self if has_locks else None
-        found = await self._reservations.open(subscription, needed=bool(self._in_store))
-        if self.total is not None and await self._reservations.take_over(subscription, self._of_group):
+        has_store = await self._reservations.open(subscription, needed=bool(self._stored_kinds))
+        if self.total is not None and await self._reservations.take_over(subscription, self._group_gates):
             self.total = None
-        reserves = bool(self._of_group) and self.total is None
-        self._stored = self._reservations if found or reserves else None
+        reserves_permits = bool(self._group_gates) and self.total is None
+        self._active_reservations = self._reservations if has_store or reserves_permits else None
 
     def open(
         self,
@@ -145,109 +162,134 @@ class Limiter:
         upcoming: Callable[[], Iterable[Delivery]] = tuple,
         owner: Supervisor | None = None,
     ) -> None:
-        """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
-        returns the messages that workers take next."""
+        """Start a run of the pump.
+
+        `resume` continues with a parked message, and returns False if the message is gone. `upcoming` returns the
+        messages that workers take next. `owner` supervises the requests to the store.
+        """
         self._resume = resume
         self._upcoming = upcoming
-        self._open = True
-        if self._stored is not None:
-            self._stored.start(owner or Supervisor(), self._wake)
+        self._is_open = True
+        if self._active_reservations is not None:
+            self._active_reservations.start(owner or Supervisor(), self._wake_first_worker)
         self.deadline = math.inf
 
     async def close(self) -> None:
-        """Forget the waiting messages, and give unused reservations back. Raises `BrokerError`."""
+        """Forget the waiting messages, and release unused reservations. Raises `BrokerError`."""
         for key in self._keys.values():
             key.parked.clear()
-            self._call_next(key)
-        if self._stored is not None:
-            await self._stored.close(chain(self._gates, *(key.gates for key in self._keys.values())))
+            self._resume_next(key)
+        if self._active_reservations is not None:
+            await self._active_reservations.close(chain(self._gates, *(key.gates for key in self._keys.values())))
 
     @property
     def trouble(self) -> str | None:
         """The reason why workers wait for the store of the rates."""
-        return self._stored.trouble if self._stored is not None and (self._line or self.awaited) else None
+        return (
+            self._active_reservations.trouble
+            if self._active_reservations is not None and (self._waiting_workers or self.awaited)
+            else None
+        )
 
     @property
-    def in_line(self) -> int:
+    def waiting_count(self) -> int:
         """The number of messages that wait for a limit outside of the lanes: with a worker, or at their source."""
         now = time.monotonic()
-        return len(self._line) + sum([count for second, count in list(self._away.items()) if second > now])
+        return len(self._waiting_workers) + sum(
+            [count for second, count in list(self._deferred_counts.items()) if second > now]
+        )
 
     @property
     def share_is_used(self) -> bool:
         """Whether a further message would wait for a limit, while another process might begin it."""
         now = asyncio.get_running_loop().time()
         shares = [gate for gate in self._gates if gate.limit.each_process or gate.count < gate.limit.count]
-        if any(gate.used(now) + len(self._line) >= gate.count for gate in shares):
+        if any(gate.used(now) + len(self._waiting_workers) >= gate.count for gate in shares):
             return True
-        return bool(self._line) and any(gate.refused_until > now for gate in self._of_group)
+        return bool(self._waiting_workers) and any(gate.refused_until > now for gate in self._group_gates)
 
     def interrupt(self, close: bool = False) -> None:
-        """Let no worker wait, because the pump is held. `close`: nor later ones."""
-        self._open = not close
-        line = self._line
-        self._line = OrderedDict()
-        for waiting in line:
-            waiting.set()
+        """End the wait of all workers, because the pump is paused or stops.
 
-    def send_away(self, message: Delivery) -> float:
-        """Forget a waiting message that goes back to its source, and return its pause there.
+        With `close`, later workers do not wait either.
+        """
+        self._is_open = not close
+        waiting_workers = self._waiting_workers
+        self._waiting_workers = OrderedDict()
+        for signal in waiting_workers:
+            signal.set()
 
-        It is short, because a deploy may raise the limit. The messages of a key come back one after another, at about
-        the pace of the key.
+    def defer_to_source(self, message: Delivery) -> float:
+        """Forget a parked message that goes back to its source, and return its delay there in seconds.
+
+        The delay is short, because a deploy may raise the limit. The messages of a key come back one after another, at
+        about the pace of the key.
         """
         if message.key is None or (key := self._keys.get(message.key)) is None:
-            self._new_pause = max(self._new_pause, _AWAY)
-            return _AWAY
+            self._uncounted_delay = max(self._uncounted_delay, _MIN_DEFER_DELAY)
+            return _MIN_DEFER_DELAY
         now = asyncio.get_running_loop().time()
         key.parked.pop(id(message), None)
-        pause = max(_AWAY, _timed_pause(key.gates, now), key.away_until - now + min(_APART, now - key.begun_at))
-        key.away_until = now + min(pause, _LONGEST_AWAY)
-        self._count_away(key.away_until - now)
-        pause = math.ceil(4 * (key.away_until - now)) / 4  # equal pauses can share a statement
-        self._new_pause = max(self._new_pause, pause)
-        return pause
+        delay = max(
+            _MIN_DEFER_DELAY,
+            _finite_delay_of(key.gates, now),
+            key.deferred_until - now + min(_MAX_DEFER_SPACING, now - key.last_start_at),
+        )
+        key.deferred_until = now + min(delay, _MAX_DEFER_DELAY)
+        self._count_deferred(key.deferred_until - now)
+        # Round up to a quarter of a second, because equal delays can share a statement.
+        delay = math.ceil(4 * (key.deferred_until - now)) / 4
+        self._uncounted_delay = max(self._uncounted_delay, delay)
+        return delay
 
-    def are_all_back(self) -> bool:
-        """Return whether all messages of `send_away` are due again. Ask only when their settlements are stored, because
-        a pause begins then."""
+    def are_all_deferred_due(self) -> bool:
+        """Return whether all messages of `defer_to_source` are due again.
+
+        Call this only when their settlements are stored, because a delay starts then.
+        """
         now = time.monotonic()
-        self._all_back_at = max(self._all_back_at, now + self._new_pause)
-        self._new_pause = 0.0
+        self._all_back_at = max(self._all_back_at, now + self._uncounted_delay)
+        self._uncounted_delay = 0.0
         return now >= self._all_back_at
 
-    def _count_away(self, pause: float) -> None:
+    def _count_deferred(self, delay: float) -> None:
+        """Count a deferred message for `waiting_count`, and drop the counts of those that are due again."""
         now = time.monotonic()
-        if (second := int(now + pause)) not in self._away:
-            self._away = Counter({later: count for later, count in self._away.items() if later > now})
-        self._away[second] += 1
+        if (second := int(now + delay)) not in self._deferred_counts:
+            self._deferred_counts = Counter(
+                {later: count for later, count in self._deferred_counts.items() if later > now}
+            )
+        self._deferred_counts[second] += 1
 
     def forget(self, message: Delivery) -> None:
-        """Resume the next message of a key at once, if the resumed one will never begin."""
-        if message.key is not None and (key := self._keys.get(message.key)) is not None and key.called is message:
-            self._call_next(key)
+        """Resume the next message of a key at once, if the resumed one will never start."""
+        if message.key is not None and (key := self._keys.get(message.key)) is not None and key.resumed is message:
+            self._resume_next(key)
 
     def waits_long(self, message: Delivery) -> bool:
         """Return whether the rate of its key keeps a message waiting for more than a second."""
         key = self._keys.get(message.key) if message.key is not None else None
-        return key is not None and _timed_pause(key.gates, asyncio.get_running_loop().time()) > _AWAY
+        return key is not None and _finite_delay_of(key.gates, asyncio.get_running_loop().time()) > _MIN_DEFER_DELAY
 
     @property
     def keeps_jobs_at_source(self) -> bool:
-        """Whether jobs that cannot begin should wait at their source. They do under a `NamedLimit`, because only there
-        does a unique job keep further messages with its unique key from being published. A blocking test publishes
-        nothing meanwhile, and its ``settle`` would not wait for the message."""
-        return self.only_named_keys and HOST.get() is None
+        """Whether jobs that cannot start should wait at their source.
+
+        They do under a `NamedLimit`, because only there does a unique job keep further messages with its unique key
+        from being published. A blocking test publishes nothing meanwhile, and its ``settle`` would not wait for the
+        message.
+        """
+        return self.only_named_keys and SYNC_TEST_THREAD.get() is None
 
     def must_wait_at_source(self, message: Delivery) -> bool:
         """Return whether a message that waits for its key goes back to its source."""
-        return self.keeps_jobs_at_source and JOB in message.headers
+        return self.keeps_jobs_at_source and JOB_HEADER in message.headers
 
     # -- for the source; see `Permits`
 
     @property
     def in_use(self) -> int:
-        """See `Permits.in_use`."""
+        """How many of the group's `total` permits this process needs at the moment. See `Permits.in_use`."""
         now = asyncio.get_running_loop().time()
         total = self.total or 0
         return max(
@@ -255,184 +297,208 @@ class Limiter:
         )
 
     def allow(self, count: int) -> None:
-        """See `Permits.allow`."""
+        """Set this process's share of each limit of the group to `count` of `total`. See `Permits.allow`."""
         assert self.total is not None
         for gate in self._gates:
             if gate.limit.kind:
                 gate.count = gate.limit.count * count // self.total
-        self._wake()
+        self._wake_first_worker()
 
     async def reserve(self, keys: Collection[str]) -> set[str]:
-        """See `Locks.reserve`."""
-        if not self._open or self._stored is None:
+        """Request the locks of these keys from the store, and return the keys that may start now.
+
+        See `Locks.reserve`.
+        """
+        if not self._is_open or self._active_reservations is None:
             return set()
         now = asyncio.get_running_loop().time()
         self._forget_unused_keys(now)
-        gates = {name: self._key_named(name).gates for name in keys}
-        free = {name: own for name, own in gates.items() if _pause(own, now) <= 0}
-        needed = [gate for own in free.values() for gate in own if gate.needs_reservation(now)]
+        gates = {name: self._key_state(name).gates for name in keys}
+        free = {name: key_gates for name, key_gates in gates.items() if _delay_of(key_gates, now) <= 0}
+        needed = [gate for key_gates in free.values() for gate in key_gates if gate.needs_reservation(now)]
         if needed:
-            await self._stored.reserve_now(needed)
-        return {name for name, own in free.items() if _pause(own, now) <= 0}
+            await self._active_reservations.reserve_now(needed)
+        return {name for name, key_gates in free.items() if _delay_of(key_gates, now) <= 0}
 
-    def note_front(self, keys: Collection[str]) -> None:
-        """See `Locks.note_front`."""
+    def record_front(self, keys: Collection[str]) -> None:
+        """Do nothing. Only the limiter in `locks` needs to know the front of the queue; see `Locks.record_front`."""
 
     # -- for the workers
 
-    async def enter(self, message: Delivery | None = None, slot: Slot | None = None) -> bool:
-        """Wait in line until the handler may begin. Return False if the wait was interrupted, if the message has to
-        wait for its key, or if the deadline of the worker's `slot` has passed."""
+    async def acquire(self, message: Delivery | None = None, slot: WorkerState | None = None) -> bool:
+        """Wait until the handler may start, and count it in all its gates. Workers are served in order.
+
+        Return False if the wait was interrupted, if the message has to wait for its key, or if the deadline of the
+        worker's `slot` has passed. After True, call `release` when the handler ends. `message` is None for a batch.
+        """
         clock = asyncio.get_running_loop().time
-        if not self._open and self._gates:  # with limits of keys alone, a drain can finish what holds a log back
+        # With limits of keys alone, a drain can still finish the messages that keep a log's position from advancing.
+        if not self._is_open and self._gates:
             return False
         self._forget_unused_keys(clock())
-        waiting = Signal()
-        self._line[waiting] = message
+        signal = Signal()
+        self._waiting_workers[signal] = message
         try:
-            while waiting in self._line:
-                if slot is not None and slot.deadline and slot.waited_too_long():
+            while signal in self._waiting_workers:
+                if slot is not None and slot.deadline and slot.is_past_deadline():
                     return False
                 now = clock()
-                key = self._key_of(message)
-                if key is not None and _pause(key.gates, now) > 0:
+                key = self._key_state_of(message)
+                if key is not None and _delay_of(key.gates, now) > 0:
                     return False
                 gates = self._gates if key is None else self._gates + key.gates
                 if not gates and self.member is None:
                     return True
 
-                is_first = next(iter(self._line)) is waiting
-                pause = _pause(self._gates, now) if is_first else math.inf
-                outlasts_drain = self.deadline < now + pause < math.inf
+                is_first = next(iter(self._waiting_workers)) is signal
+                delay = _delay_of(self._gates, now) if is_first else math.inf
+                outlasts_drain = self.deadline < now + delay < math.inf
                 if outlasts_drain:
                     return False
-                if pause > 0:
+                if delay > 0:
                     if is_first and self.member is not None:
                         self.member.withdraw("limiter")
-                    await (waiting.wait() if pause == math.inf else waiting.wait_for(max(pause, _INSTANT)))
-                elif self.member is not None and not self.member.ask("limiter"):
-                    await waiting.wait()
-                elif self._stored is not None and any(gate.needs_reservation(now) for gate in gates):
-                    if not self._open and self._stored.trouble:
+                    await (signal.wait() if delay == math.inf else signal.wait_for(max(delay, _MIN_TIMER_SECONDS)))
+                elif self.member is not None and not self.member.request_turn("limiter"):
+                    await signal.wait()
+                elif self._active_reservations is not None and any(gate.needs_reservation(now) for gate in gates):
+                    if not self._is_open and self._active_reservations.trouble:
                         return False
-                    self._stored.request(self._to_reserve)
-                    await waiting.wait()
+                    self._active_reservations.request(self._gates_to_reserve)
+                    await signal.wait()
                 else:
-                    self._begin(gates, key, message, now)
+                    self._pass_gates(gates, key, message, now)
                     return True
             return False
         finally:
-            self._line.pop(waiting, None)
-            if self.member is not None and not self._line:
+            self._waiting_workers.pop(signal, None)
+            if self.member is not None and not self._waiting_workers:
                 self.member.withdraw("limiter")
-            self._wake()
+            self._wake_first_worker()
 
-    def _begin(self, gates: Sequence[Gate], key: _Key | None, message: Delivery | None, now: float) -> None:
+    def _pass_gates(self, gates: Sequence[Gate], key: _KeyState | None, message: Delivery | None, now: float) -> None:
         """Pass all gates at once, and let the next message of the key follow."""
         for gate in gates:
-            gate.begin(now)
+            gate.record_start(now)
         if self.member is not None:
-            self.member.begin()
+            self.member.start_call()
         if key is not None:
-            self._recent.append(now)
-            key.begun_at = now
+            self._recent_starts.append(now)
+            key.last_start_at = now
             key.parked.pop(id(message), None)
-            self._call_next(key)
+            self._resume_next(key)
 
     def park(self, message: Delivery) -> float:
-        """Return the seconds that a message waits after `enter` has refused it. Its key resumes it earlier."""
+        """Return the seconds that a message waits after `acquire` has refused it. Its key resumes it earlier."""
         now = asyncio.get_running_loop().time()
-        key = self._key_of(message)
-        if key is None or self.are_claimed or not self._open or _pause(key.gates, now) <= 0:
-            return _INTERRUPTED
+        key = self._key_state_of(message)
+        if key is None or self.are_claimed or not self._is_open or _delay_of(key.gates, now) <= 0:
+            return _INTERRUPTED_DELAY
         key.parked[id(message)] = message
-        if key.called is message:
+        if key.resumed is message:
             key.parked.move_to_end(id(message), last=False)
-        key.called = None
-        self._call_in(key, _pause(key.gates, now))
-        return _PARKED
+        key.resumed = None
+        self._resume_later(key, _delay_of(key.gates, now))
+        return _PARKED_DELAY
 
-    def leave(self, message: Delivery | None = None) -> None:
-        """Note that a handler has ended."""
+    def release(self, message: Delivery | None = None) -> None:
+        """Stop counting a handler that has ended, and let the next worker and the next message of its key go on."""
         for gate in self._gates:
-            gate.end()
-        self._wake()
-        if (key := self._key_of(message)) is not None:
+            gate.record_end()
+        self._wake_first_worker()
+        if (key := self._key_state_of(message)) is not None:
             for gate in key.gates:
-                gate.end()
-            if key.called is None:
-                self._call_next(key)
+                gate.record_end()
+            if key.resumed is None:
+                self._resume_next(key)
 
-    def _wake(self) -> None:
-        if self._line:
-            next(iter(self._line)).set()
+    def _wake_first_worker(self) -> None:
+        if self._waiting_workers:
+            next(iter(self._waiting_workers)).set()
 
     # -- keys
 
-    def _key_of(self, message: Delivery | None) -> _Key | None:
-        if not self._of_keys or message is None or message.key is None:
+    def _key_state_of(self, message: Delivery | None) -> _KeyState | None:
+        """Return the state of a message's key, or None if no limit of a key applies to it."""
+        if not self._key_limits or message is None or message.key is None:
             return None
-        return self._key_named(message.key)
+        return self._key_state(message.key)
 
-    def _key_named(self, name: str) -> _Key:
+    def _key_state(self, name: str) -> _KeyState:
         if name not in self._keys:
-            self._keys[name] = _Key(name, self._of_keys, self._is_stored)
+            self._keys[name] = _KeyState(name, self._key_limits, self._is_stored)
         return self._keys[name]
 
     def _forget_unused_keys(self, now: float) -> None:
-        """A key stays while the store is asked for it. A second gate would overwrite the entry of the first."""
-        if len(self._keys) < self._many:
-            return
-        asked = {gate.key for gate in chain(*self._stored.asked)} if self._stored is not None else set()
-        self._keys = {name: key for name, key in self._keys.items() if name in asked or _is_used(key, now)}
-        self._many = _MANY + 2 * len(self._keys)
+        """Remove the states of unused keys, once there are many.
 
-    def _call_next(self, key: _Key) -> None:
+        A key stays while a request for it is in flight, because a second gate would overwrite the first one's entry in
+        the store.
+        """
+        if len(self._keys) < self._prune_at_size:
+            return
+        in_flight = (
+            {gate.key for gate in chain(*self._active_reservations.in_flight)}
+            if self._active_reservations is not None
+            else set()
+        )
+        self._keys = {name: key for name, key in self._keys.items() if name in in_flight or _is_key_in_use(key, now)}
+        self._prune_at_size = _PRUNE_KEYS_FROM + 2 * len(self._keys)
+
+    def _resume_next(self, key: _KeyState) -> None:
         """Resume the first waiting message of a key, as soon as its gates allow that."""
-        key.called = None
-        pause = _pause(key.gates, asyncio.get_running_loop().time())
-        while pause <= 0 and key.parked:
+        key.resumed = None
+        delay = _delay_of(key.gates, asyncio.get_running_loop().time())
+        while delay <= 0 and key.parked:
             _, message = key.parked.popitem(last=False)
             if self._resume(message):
-                key.called = message
-                pause = _CALLED
-        self._call_in(key, pause)
+                key.resumed = message
+                delay = _RESUME_TIMEOUT
+        self._resume_later(key, delay)
 
-    def _call_in(self, key: _Key, pause: float) -> None:
+    def _resume_later(self, key: _KeyState, delay: float) -> None:
+        """Set the timer that resumes the key's next parked message, in place of an earlier one."""
         if key.timer is not None:
             key.timer.cancel()
             key.timer = None
-        if key.parked and pause < math.inf:
-            key.timer = asyncio.get_running_loop().call_later(max(pause, _INSTANT), self._call_next, key)
+        if key.parked and delay < math.inf:
+            key.timer = asyncio.get_running_loop().call_later(max(delay, _MIN_TIMER_SECONDS), self._resume_next, key)
 
-    def _to_reserve(self) -> list[Gate]:
-        """Return the gates that the first worker in line needs, and those of messages that will begin soon."""
+    def _gates_to_reserve(self) -> list[Gate]:
+        """Return the gates that the first waiting worker needs reserved, and those of messages that will start soon."""
         now = asyncio.get_running_loop().time()
-        if not self._line:
+        if not self._waiting_workers:
             return []
-        sure = 1 if self._gates else len(self._line)
-        likely = sum(begun > now - _SOON for begun in self._recent)
+        # Without limits of the whole subscriber, no waiting worker has to wait for another.
+        certain_count = 1 if self._gates else len(self._waiting_workers)
+        # As many as have started recently.
+        likely_count = sum(started_at > now - _RESERVE_AHEAD_SECONDS for started_at in self._recent_starts)
         gates = list(self._gates)
         for gate in gates:
             if gate.lease is not None:
-                gate.lease.wanted = len(self._line)
-        for place, message in enumerate(islice(chain(self._line.values(), self._upcoming()), sure + likely)):
-            if (key := self._key_of(message)) is not None and _pause(key.gates, now) <= 0:
-                gates += [gate for gate in key.gates if place < sure or _is_cheap(gate.limit)]
-        needed = {(id(g.limit), g.key): g for g in gates if g.needs_reservation(now) and g.pause(now) <= 0}
-        return list(needed.values())[:MOST]
+                gate.lease.wanted = len(self._waiting_workers)
+        for position, message in enumerate(
+            islice(chain(self._waiting_workers.values(), self._upcoming()), certain_count + likely_count)
+        ):
+            if (key := self._key_state_of(message)) is not None and _delay_of(key.gates, now) <= 0:
+                gates += [gate for gate in key.gates if position < certain_count or _is_cheap_to_reserve(gate.limit)]
+        needed = {
+            (id(gate.limit), gate.key): gate for gate in gates if gate.needs_reservation(now) and gate.delay(now) <= 0
+        }
+        return list(needed.values())[:MAX_GATES_PER_REQUEST]
 
 
-def _pause(gates: Sequence[Gate], now: float) -> float:
-    return max([gate.pause(now) for gate in gates], default=0.0)
+def _delay_of(gates: Sequence[Gate], now: float) -> float:
+    """Return the seconds until all these gates let a handler start, which may be infinite."""
+    return max([gate.delay(now) for gate in gates], default=0.0)
 
 
-def _timed_pause(gates: Sequence[Gate], now: float) -> float:
-    """Like `_pause`, without the gates that wait for a running handler."""
-    return max([pause for gate in gates if (pause := gate.pause(now)) < math.inf], default=0.0)
+def _finite_delay_of(gates: Sequence[Gate], now: float) -> float:
+    """Like `_delay_of`, without the gates that wait for a running handler."""
+    return max([delay for gate in gates if (delay := gate.delay(now)) < math.inf], default=0.0)
 
 
-def _is_used(key: _Key, now: float) -> bool:
+def _is_key_in_use(key: _KeyState, now: float) -> bool:
     return bool(key.parked) or any(
         gate.used(now) or gate.reserved_until > now or (gate.lease and gate.lease.permits) for gate in key.gates
     )
@@ -458,22 +524,25 @@ def _is_lock(limit: Limit) -> bool:
     return _is_named_key(limit) and limit.count == 1 and limit.per is None
 
 
-def _is_cheap(limit: Limit) -> bool:
+def _is_cheap_to_reserve(limit: Limit) -> bool:
     """Return whether a reservation that is never used costs at most a tenth of the rate, or a minute."""
     return limit.count >= 10 or (limit.per or 0) <= 60
 
 
 def _strictest(limits: Sequence[Limit], shared: Collection[int]) -> list[Limit]:
-    """Return one of the limits that differ only in their count, because they would share their entry in the store."""
-    kinds: dict[object, Limit] = {}
+    """Return the limits, with only the strictest of those that differ just in their count.
+
+    Such limits would share their entry in the store.
+    """
+    strictest: dict[object, Limit] = {}
     for limit in limits:
-        kind = id(limit) if id(limit) in shared else (limit.per, limit.by, limit.each_process)
-        if kind not in kinds or limit.count < kinds[kind].count:
-            kinds[kind] = limit
-    return list(kinds.values())
+        identity = id(limit) if id(limit) in shared else (limit.per, limit.by, limit.each_process)
+        if identity not in strictest or limit.count < strictest[identity].count:
+            strictest[identity] = limit
+    return list(strictest.values())
 
 
-def by_key(with_key: Call, without_key: Call) -> Call:
+def choose_by_key(with_key: Call, without_key: Call) -> Call:
     """Return a call in which messages without a key do not pay for the limits of keys."""
 
     def choose(message: Any) -> Any:
@@ -482,26 +551,29 @@ def by_key(with_key: Call, without_key: Call) -> Call:
     return choose
 
 
-def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
-    """Return `call` within these limits. The time limit of the handler does not include the wait."""
+def with_limits(call: Call, limiter: Limiter, batch: bool) -> Call:
+    """Wrap `call` so that it waits for the limiter. The handler's timeout does not include that wait.
+
+    If the message cannot start, the wrapper returns `NotYet`, and the pump tries it again later.
+    """
 
     async def call_within_limits(message: Any) -> Any:
-        slot = SLOT.get()
-        single = None if batch else message
-        slot.wait()
-        if not await limiter.enter(single, slot):
-            return NotYet(_INTERRUPTED if batch else limiter.park(message))
+        slot = CURRENT_WORKER.get()
+        single_message = None if batch else message
+        slot.stop_clock()
+        if not await limiter.acquire(single_message, slot):
+            return NotYet(_INTERRUPTED_DELAY if batch else limiter.park(message))
         member = limiter.member
-        began = 0.0 if member is None else member.last_begin
+        started_at = 0.0 if member is None else member.last_start_at
         try:
             if not batch and message.lost:  # while it waited; another process may have it by now
-                return NotYet(_INTERRUPTED)
-            slot.begin(in_thread=False)
+                return NotYet(_INTERRUPTED_DELAY)
+            slot.start_clock(in_thread=False)
             return await call(message)
         finally:
-            if slot.left is None:  # otherwise the handler still runs, and its permits end as after a kill
-                limiter.leave(single)
+            if slot.abandoned_thread is None:  # otherwise the handler still runs, and its permits end as after a kill
+                limiter.release(single_message)
             if member is not None:
-                member.end(time.monotonic() - began)
+                member.finish_call(time.monotonic() - started_at)
 
     return call_within_limits

@@ -1,4 +1,4 @@
-"""The rates of limits, stored in memory."""
+"""Stores the rates of limits in memory, for the memory broker and for limits that are shared only within a process."""
 
 from __future__ import annotations
 
@@ -9,27 +9,29 @@ from streamfw.contracts.limits import RateClaim, RateGrant
 
 __all__ = ["MemoryRates"]
 
-_MANY = 1000  # rates from which expired ones are looked for
+_PRUNE_RATES_FROM = 1000  # the number of rates from which expired ones are removed
 
 
 class MemoryRates:
-    """See `Rates`."""
+    """Implements `Rates` in this process: it remembers how many handlers each member has started under each rate."""
 
     def __init__(self) -> None:
-        self._uses: dict[str, list[tuple[str, int, float]]] = {}  # member, count, until
-        self._many = _MANY
+        # By the name of the rate: (member, number of starts, when they stop counting).
+        self._uses: dict[str, list[tuple[str, int, float]]] = {}
+        self._prune_at_size = _PRUNE_RATES_FROM
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
-        """See `Rates.reserve`."""
+        """Grant each claim what the other members leave of its rate. See `Rates.reserve`."""
         now = asyncio.get_running_loop().time()
-        if len(self._uses) > self._many:
+        if len(self._uses) > self._prune_at_size:
             self._uses = {name: uses for name, uses in self._uses.items() if any(use[2] > now for use in uses)}
-            self._many = _MANY + 2 * len(self._uses)
+            self._prune_at_size = _PRUNE_RATES_FROM + 2 * len(self._uses)
         return [self._grant(member, claim, now) for claim in claims]
 
     def _grant(self, member: str, claim: RateClaim, now: float) -> RateGrant:
+        """Grant one claim, and replace the member's entries with its earlier starts and the grant."""
         others = [use for use in self._uses.get(claim.name, ()) if use[0] != member and use[2] > now]
         granted = max(0, min(claim.wanted, claim.room - sum(count for _, count, _ in others)))
-        own = [*zip(claim.counts, claim.seconds, strict=True), (granted, claim.lasts)]
-        self._uses[claim.name] = others + [(member, count, now + seconds) for count, seconds in own if count]
+        own_uses = [*zip(claim.counts, claim.seconds, strict=True), (granted, claim.lasts)]
+        self._uses[claim.name] = others + [(member, count, now + seconds) for count, seconds in own_uses if count]
         return RateGrant(granted, min((until - now for _, _, until in others), default=0.0))

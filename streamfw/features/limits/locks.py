@@ -1,14 +1,13 @@
-"""Gives a subscriber with busy workers its turn at a lock.
+"""Gives a subscriber with busy workers its turn at a lock. A *lock* is a `NamedLimit` of one running handler per key.
 
-Theory of operation
-    Subscribers take turns at a lock as long as they keep asking for it; see `reservations`. One with a backlog asks
-    only at the moment when a worker is free, and another subscriber may have the lock at each of these moments.
+Subscribers take turns at a lock as long as they keep requesting it; see `reservations`. One with a backlog requests it
+only at the moment when a worker is free, and another subscriber may have the lock at each of these moments.
 
-    So a refused lock is also asked for in the background. If its permit then goes back unused, and the next request is
-    refused again, the subscriber has missed a turn, and is *owed* one. One worker then takes the message and waits for
-    the lock, instead of beginning a later message. That goes on while further messages of the lock follow.
+So a refused lock is also requested in the background. If its permit then goes back unused, and the next request is
+refused again, the subscriber has missed a turn, and is *owed* one. One worker then takes the message and waits for the
+lock, instead of starting a later message. That goes on while further messages of the lock follow.
 
-    No lock is kept for a busy worker, and no worker waits for a lock that one handler has had all the time.
+No lock is kept for a busy worker, and no worker waits for a lock that one handler has had all the time.
 """
 
 from __future__ import annotations
@@ -21,33 +20,35 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.leases.waiters import ASK_AGAIN
+from streamfw.brokerkit.leases.waiters import LOCK_POLL_SECONDS
 from streamfw.contracts.limits import Limit, LimitKind
-from streamfw.contracts.slot import Slot
-from streamfw.contracts.supervisor import DONE, Pause, Supervisor
+from streamfw.contracts.slot import WorkerState
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 
 from .limiter import Limiter, _is_lock
-from .reservations import MOST, Reservations
+from .reservations import MAX_GATES_PER_REQUEST, Reservations
 
-_TICK: Final = 0.05  # seconds between two looks; the gate decides when the store is asked again
-_PATIENCE: Final = 10.0  # seconds for which a worker waits for a turn; the holder may need that worker
+_POLL_INTERVAL: Final = 0.05  # seconds; the gate decides when the store gets a new request
+_TURN_TIMEOUT: Final = 10.0  # seconds for which a worker waits for a turn; the holder may need that worker
 
 
-def limiter_of(limits: Sequence[Limit], reservations: Reservations, in_store: Collection[LimitKind]) -> Limiter:
+def create_limiter(limits: Sequence[Limit], reservations: Reservations, in_store: Collection[LimitKind]) -> Limiter:
     """Return the limiter for the limits of one subscriber."""
-    kind = _LockLimiter if limits and all(map(_is_lock, limits)) else Limiter
-    return kind(limits, reservations, in_store)
+    cls = _LockLimiter if limits and all(map(_is_lock, limits)) else Limiter
+    return cls(limits, reservations, in_store)
 
 
-class _Wait(msgspec.Struct):
-    """The wait for one lock. Times are those of the event loop.
+class _LockWait(msgspec.Struct):
+    """The subscriber's wait for one lock. Times are those of the event loop.
 
-    `asked_at`: the last refusal of a claim or a worker. `is_offered`: the last request was granted. `ended_at`: the end
-    of the handler that has had the owed turn.
+    - `refused_at`: when the lock was last refused to a claim or a worker.
+    - `was_granted`: the last request was granted.
+    - `is_owed`: the subscriber has missed a turn, so a worker may wait for the lock.
+    - `ended_at`: when the handler that had the owed turn ended.
     """
 
-    asked_at: float = 0.0
-    is_offered: bool = False
+    refused_at: float = 0.0
+    was_granted: bool = False
     is_owed: bool = False
     ended_at: float = math.inf
 
@@ -59,9 +60,9 @@ class _LockLimiter(Limiter):
         self, limits: Sequence[Limit], reservations: Reservations | None = None, in_store: Collection[LimitKind] = ()
     ) -> None:
         super().__init__(limits, reservations, in_store)
-        self._waits: dict[str, _Wait] = {}
+        self._waits: dict[str, _LockWait] = {}  # by key
         self._has_waiting_worker = False
-        self._asking = Supervisor()
+        self._background_requests = Supervisor()
 
     def open(
         self,
@@ -69,49 +70,61 @@ class _LockLimiter(Limiter):
         upcoming: Callable[[], Iterable[Delivery]] = tuple,
         owner: Supervisor | None = None,
     ) -> None:
-        """See `Limiter.open`."""
+        """Like `Limiter.open`. `owner` also supervises the background requests for locks."""
         super().open(resume, upcoming, owner)
-        self._asking = Supervisor(owner)
+        self._background_requests = Supervisor(owner)
 
     async def close(self) -> None:
-        """See `Limiter.close`."""
-        await self._asking.close()
+        """Stop the background requests, and close the limiter."""
+        await self._background_requests.close()
         await super().close()
 
     def interrupt(self, close: bool = False) -> None:
-        """See `Limiter.interrupt`."""
+        """Like `Limiter.interrupt`. It also forgets the turns that are owed."""
         super().interrupt(close)
         self._waits.clear()
 
     @property
-    def in_line(self) -> int:
-        """See `Limiter.in_line`."""
-        return super().in_line + self._has_waiting_worker
+    def waiting_count(self) -> int:
+        """Like `Limiter.waiting_count`, with the worker that waits for an owed turn."""
+        return super().waiting_count + self._has_waiting_worker
 
     async def reserve(self, keys: Collection[str]) -> set[str]:
-        """See `Locks.reserve`. A key that is owed a turn passes without a permit."""
-        granted = await self._ask(keys)
+        """Return the keys whose messages the source may claim. See `Locks.reserve`.
+
+        One key that is owed a turn passes without a permit, so that a worker can wait for it.
+        """
+        granted = await self._request_locks(keys)
         owed = [key for key in keys if key not in granted and self._may_wait_for(key)]
         return granted.union(owed[:1])
 
-    def note_front(self, keys: Collection[str]) -> None:
-        """See `Locks.note_front`. No turn is owed for a message that was cancelled, or has run in another process."""
+    def record_front(self, keys: Collection[str]) -> None:
+        """Forget the waits for all keys except these. See `Locks.record_front`.
+
+        No turn is owed for a message that was cancelled, or has run in another process.
+        """
         self._waits = {key: wait for key, wait in self._waits.items() if key in keys}
 
-    async def enter(self, message: Delivery | None = None, slot: Slot | None = None) -> bool:
-        """See `Limiter.enter`."""
-        if await super().enter(message, slot):
+    async def acquire(self, message: Delivery | None = None, slot: WorkerState | None = None) -> bool:
+        """Like `Limiter.acquire`.
+
+        If the lock is refused and a turn is owed, the worker waits for it and tries again.
+        """
+        if await super().acquire(message, slot):
             return True
         if message is None or message.key is None:
             return False
-        self._note_refusal(message.key)
+        self._record_refusal(message.key)
         if not self._may_wait_for(message.key):
             return False
-        return await self._wait_for_turn(message.key) and await super().enter(message, slot)
+        return await self._wait_for_turn(message.key) and await super().acquire(message, slot)
 
-    def leave(self, message: Delivery | None = None) -> None:
-        """See `Limiter.leave`."""
-        super().leave(message)
+    def release(self, message: Delivery | None = None) -> None:
+        """Like `Limiter.release`.
+
+        It also ends the wait for the lock, unless a turn is owed, which further messages may use.
+        """
+        super().release(message)
         if message is None or message.key is None or (wait := self._waits.get(message.key)) is None:
             return
         if wait.is_owed:
@@ -120,55 +133,65 @@ class _LockLimiter(Limiter):
             del self._waits[message.key]
 
     def _may_wait_for(self, key: str) -> bool:
+        """Return whether a worker may wait for this lock.
+
+        Only one worker waits at a time, and only for an owed turn.
+        """
         is_owed = key in self._waits and self._waits[key].is_owed
         return is_owed and not self._has_waiting_worker and not self._runs_here(key)
 
     def _runs_here(self, key: str) -> bool:
         now = asyncio.get_running_loop().time()
-        return any(gate.used(now) for gate in self._key_named(key).gates)
+        return any(gate.used(now) for gate in self._key_state(key).gates)
 
     async def _wait_for_turn(self, key: str) -> bool:
+        """Poll the lock until it is granted, for at most `_TURN_TIMEOUT` seconds. Return whether it was."""
         clock = asyncio.get_running_loop().time
-        until = clock() + _PATIENCE
+        deadline = clock() + _TURN_TIMEOUT
         self._has_waiting_worker = True
         try:
-            while self._open and key in self._waits and self._waits[key].is_owed and clock() < until:
-                if await self._ask([key]):
+            while self._is_open and key in self._waits and self._waits[key].is_owed and clock() < deadline:
+                if await self._request_locks([key]):
                     return True
-                await asyncio.sleep(_TICK)
+                await asyncio.sleep(_POLL_INTERVAL)
         finally:
             self._has_waiting_worker = False
         self._waits.pop(key, None)
         return False
 
-    async def _ask(self, keys: Collection[str], in_background: bool = False) -> set[str]:
+    async def _request_locks(self, keys: Collection[str], in_background: bool = False) -> set[str]:
+        """Request the locks of these keys, record the results in `_waits`, and return the granted keys."""
         granted = await super().reserve(keys)
         for key in keys:
             if key not in granted:
-                self._note_refusal(key, in_background)
+                self._record_refusal(key, in_background)
             elif (wait := self._waits.get(key)) is not None:
-                wait.is_offered = True
+                wait.was_granted = True
         return granted
 
-    def _note_refusal(self, key: str, in_background: bool = False) -> None:
-        if not self._open or not self.keeps_jobs_at_source or self._runs_here(key):
+    def _record_refusal(self, key: str, in_background: bool = False) -> None:
+        """Record that a lock was refused, and start the background requests.
+
+        A refusal after a grant makes a turn owed.
+        """
+        if not self._is_open or not self.keeps_jobs_at_source or self._runs_here(key):
             return
         if in_background and key not in self._waits:  # it was forgotten during the request
             return
         now = asyncio.get_running_loop().time()
-        wait = self._waits.setdefault(key, _Wait())
-        if wait.is_offered:
-            wait = _Wait(is_owed=now < wait.ended_at + _PATIENCE)
+        wait = self._waits.setdefault(key, _LockWait())
+        if wait.was_granted:
+            wait = _LockWait(is_owed=now < wait.ended_at + _TURN_TIMEOUT)
             self._waits[key] = wait
         if not in_background:
-            wait.asked_at = now
-        if len(self._waits) > MOST:
+            wait.refused_at = now
+        if len(self._waits) > MAX_GATES_PER_REQUEST:
             del self._waits[next(iter(self._waits))]
-        self._asking.repeat("asking for locks", self._ask_for_busy_workers, _TICK)
+        self._background_requests.repeat("asking for locks", self._request_for_busy_workers, _POLL_INTERVAL)
 
-    async def _ask_for_busy_workers(self) -> Pause:
-        """Ask for the refused locks for which no claim and no worker keeps asking."""
-        before = asyncio.get_running_loop().time() - 1.5 * ASK_AGAIN
-        keys = [key for key, wait in self._waits.items() if not wait.is_offered and wait.asked_at < before]
-        await self._ask(keys, in_background=True)
-        return DONE if all(wait.is_offered for wait in self._waits.values()) else None
+    async def _request_for_busy_workers(self) -> StepResult:
+        """Request the refused locks that no claim and no worker keeps requesting. Stop once all have been granted."""
+        stale_before = asyncio.get_running_loop().time() - 1.5 * LOCK_POLL_SECONDS
+        keys = [key for key, wait in self._waits.items() if not wait.was_granted and wait.refused_at < stale_before]
+        await self._request_locks(keys, in_background=True)
+        return DONE if all(wait.was_granted for wait in self._waits.values()) else None

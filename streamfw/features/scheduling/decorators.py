@@ -1,4 +1,4 @@
-"""The marks for periodic work."""
+"""The decorators `@every` and `@cron`, which make a function the subscriber of a schedule."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Never, TypeVar, Unpack
 
-from streamfw.util.conversions import exact_text, member_value
+from streamfw.util.conversions import enum_value, exact_text
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 
 from .schedule import NO_ZONE, Cron, Every, Missed, Overlap
 
 __all__ = ["cron", "every"]
 
-F = TypeVar("F", bound=Callable[..., Any])
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 
 def every(
@@ -26,7 +26,7 @@ def every(
     overlap: Overlap = "allow",
     name: str | None = None,
     **options: Unpack[SubscriberOptions],
-) -> Callable[[F], F]:
+) -> Callable[[HandlerT], HandlerT]:
     """Run a function at a constant interval, once over all processes of the app.
 
         @every(minutes=5)
@@ -56,7 +56,7 @@ def cron(
     overlap: Overlap = "allow",
     name: str | None = None,
     **options: Unpack[SubscriberOptions],
-) -> Callable[[F], F]:
+) -> Callable[[HandlerT], HandlerT]:
     """Run a function at the times of a cron expression, once over all processes of the app (extra ``cron``).
 
         @cron("0 3 * * *", tz="Europe/Berlin")
@@ -65,8 +65,8 @@ def cron(
     `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
     for `every`.
     """
-    expression = member_value(expression)
-    given: object = expression
-    if not isinstance(given, str):
+    expression = enum_value(expression)
+    unchecked: object = expression  # typed as `object`, so that the type checker accepts the test below
+    if not isinstance(unchecked, str):
         raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
-    return subscriber(Cron(expression, member_value(tz), missed, overlap, exact_text(name)), **options)
+    return subscriber(Cron(expression, enum_value(tz), missed, overlap, exact_text(name)), **options)

@@ -1,4 +1,7 @@
-"""A paused schedule publishes nothing, so its pause counts as missed time."""
+"""Checks whether a schedule is paused, for the scheduler.
+
+A paused schedule publishes no firings, so its pause counts as missed time.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +14,24 @@ from streamfw.errors import BrokerRefused
 from .schedule import Schedule
 
 
-class Reader(Protocol):
+class ScheduleSubscriber(Protocol):
     """The subscriber that handles the firings of a schedule."""
 
     subscription: Subscription
 
-    def sees_pause(self) -> bool: ...
+    def is_paused_anywhere(self) -> bool:
+        """Return whether the subscriber already knows that it is paused."""
 
 
-async def is_paused(schedule: Schedule, reader: Reader, store: Connection) -> bool:
+async def is_paused(schedule: Schedule, subscriber: ScheduleSubscriber, store: Connection) -> bool:
     """Return whether a firing, or the task that it enqueues, would wait for the end of a pause."""
-    if reader.sees_pause():
+    if subscriber.is_paused_anywhere():
         return True
     try:  # a subscriber notices a stored pause only after seconds, and that of the task may be in another process
-        stored = await store.pauses() if isinstance(store, PauseStore) else ()
-    except BrokerRefused:  # `PauseWatch` warns of it
+        stored_pauses = await store.pauses() if isinstance(store, PauseStore) else ()
+    except BrokerRefused:  # `PausePoller` warns of it
         return False
-    names = [reader.subscription.name]
+    queues = [subscriber.subscription.name]
     if schedule.task_queue is not None:
-        names.append(schedule.task_queue())
-    return any(GroupPause(name, reader.subscription.group) in stored for name in names)
+        queues.append(schedule.task_queue())
+    return any(GroupPause(name, subscriber.subscription.group) in stored_pauses for name in queues)

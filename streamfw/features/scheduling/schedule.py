@@ -1,4 +1,7 @@
-"""When periodic work is due. Times are seconds since 1970."""
+"""The rules that say when periodic work is due: `Every` and `Cron`.
+
+A firing is one run of a schedule. Times are seconds since 1970.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,25 @@ from streamfw.util.django_zone import zone_other_than_utc
 Missed: TypeAlias = Literal["once", "skip", "all"]
 """What happens to firings that were due while no process ran: one for all of them, none, or each."""
 Overlap: TypeAlias = Literal["allow", "skip"]
-"""The fate of a firing while an earlier one is unfinished."""
-MOST: Final = 1000
+"""What happens to a firing while an earlier one is unfinished."""
+MAX_MISSED_FIRINGS: Final = 1000
 """The most missed firings that are made up for."""
 
 
-class _Default(str):
-    """Text whose identity tells a default from the same text that a caller gives."""
+class _DefaultText(str):
+    """A string that is a parameter's default.
+
+    An `is` test distinguishes it from an equal string that a caller passes.
+    """
 
     __slots__ = ()
 
 
-NO_ZONE: Final[str] = _Default("UTC")
+NO_ZONE: Final[str] = _DefaultText("UTC")
 
 
 class Schedule(ABC):
-    """When periodic work is due."""
+    """Base class of the rules that say when periodic work is due."""
 
     missed: Missed
     overlap: Overlap = "allow"
@@ -46,7 +52,7 @@ class Schedule(ABC):
 
     @abstractmethod
     def between(self, last: float, now: float) -> list[float]:
-        """Return the latest due times after `last` and until `now`, at most `MOST`."""
+        """Return the latest due times after `last` and until `now`, at most `MAX_MISSED_FIRINGS`."""
 
     @property
     @abstractmethod
@@ -58,21 +64,25 @@ class Schedule(ABC):
         return datetime.fromtimestamp(moment, UTC)
 
     def mistakes(self) -> list[str]:
-        """Return what is wrong with it."""
-        known = ("once", "skip", "all")
-        found = [] if self.missed in known else [f"missed={self.missed!r}: one of {', '.join(known)} is needed"]
+        """Return a text for each invalid option."""
+        missed_values = ("once", "skip", "all")
+        mistakes = (
+            []
+            if self.missed in missed_values
+            else [f"missed={self.missed!r}: one of {', '.join(missed_values)} is needed"]
+        )
         if self.overlap not in get_args(Overlap):
-            found.append(f"overlap={self.overlap!r}: allow or skip is needed")
+            mistakes.append(f"overlap={self.overlap!r}: allow or skip is needed")
         elif self.overlap == "skip" and self.missed == "all":
-            found.append(
+            mistakes.append(
                 "overlap='skip' leaves firings out, and missed='all' asks for each: use limit=Limit(1) instead"
             )
         if self.identity is not None and not re.fullmatch(r"[\w-]+", str(self.identity)):
-            found.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
-        return found
+            mistakes.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
+        return mistakes
 
     def warnings(self) -> list[str]:
-        """Return what is valid, but probably not meant."""
+        """Return a text for each option that is valid, but probably not meant."""
         return []
 
 
@@ -94,14 +104,14 @@ class Every(Schedule):
     def between(self, last: float, now: float) -> list[float]:
         """See `Schedule.between`."""
         count = int((now - last) / self.seconds)
-        return [last + self.seconds * number for number in range(max(1, count - MOST + 1), count + 1)]
+        return [last + self.seconds * number for number in range(max(1, count - MAX_MISSED_FIRINGS + 1), count + 1)]
 
     @property
     def name(self) -> str:
         """See `Schedule.name`."""
-        for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-            if self.seconds >= size and not self.seconds % size:
-                return f"every {self.seconds / size:g} {unit}"
+        for unit, unit_seconds in (("d", 86400), ("h", 3600), ("min", 60)):
+            if self.seconds >= unit_seconds and not self.seconds % unit_seconds:
+                return f"every {self.seconds / unit_seconds:g} {unit}"
         return f"every {self.seconds:g} s"
 
     def mistakes(self) -> list[str]:
@@ -137,39 +147,43 @@ class Cron(Schedule):
         """See `Schedule.local`."""
         return datetime.fromtimestamp(moment, ZoneInfo(self.tz))
 
-    def _from(self, last: float) -> Iterator[float]:
+    def _due_times_after(self, last: float) -> Iterator[float]:
         """Yield the due times after `last`."""
         from cronsim import CronSim
 
         # Fixed times of day are found on the wall clock. cronsim does that only for expressions without seconds.
-        fixed = not any(field.startswith("*") for field in self.expression.split()[-5:-3])
+        has_fixed_time = not any(field.startswith("*") for field in self.expression.split()[-5:-3])
         start = self.local(last)
-        for found in CronSim(self.expression, start.replace(tzinfo=None) if fixed else start):
-            moment = self._first_at(found) if fixed else found.timestamp()
+        for match in CronSim(self.expression, start.replace(tzinfo=None) if has_fixed_time else start):
+            moment = self._first_timestamp_at(match) if has_fixed_time else match.timestamp()
             if moment > last:
                 last = moment
                 yield moment
 
-    def _first_at(self, wall: datetime) -> float:
+    def _first_timestamp_at(self, wall_clock: datetime) -> float:
         """Return when the clocks first show this time, or jump over it."""
         while True:
-            moment = wall.replace(tzinfo=ZoneInfo(self.tz), fold=0).timestamp()
-            if self.local(moment).replace(tzinfo=None) == wall:
+            moment = wall_clock.replace(tzinfo=ZoneInfo(self.tz), fold=0).timestamp()
+            if self.local(moment).replace(tzinfo=None) == wall_clock:
                 return moment
-            wall = wall.replace(second=0) + timedelta(minutes=1)
+            wall_clock = wall_clock.replace(second=0) + timedelta(minutes=1)
 
     def after(self, last: float) -> float:
         """See `Schedule.after`."""
-        return next(self._from(last))
+        return next(self._due_times_after(last))
 
     def between(self, last: float, now: float) -> list[float]:
         """See `Schedule.between`."""
-        span = float(MOST)  # it grows, so that frequent work is not counted through a long pause
+        # The window grows, so that we need not count all firings of frequent work during a long pause.
+        window_seconds = float(MAX_MISSED_FIRINGS)
         while True:
-            found = deque(takewhile(lambda moment: moment <= now, self._from(max(last, now - span))), MOST)
-            if len(found) == MOST or now - span <= last:
-                return list(found)
-            span *= 4
+            due_times = deque(
+                takewhile(lambda moment: moment <= now, self._due_times_after(max(last, now - window_seconds))),
+                MAX_MISSED_FIRINGS,
+            )
+            if len(due_times) == MAX_MISSED_FIRINGS or now - window_seconds <= last:
+                return list(due_times)
+            window_seconds *= 4
 
     @property
     def name(self) -> str:
@@ -182,42 +196,44 @@ class Cron(Schedule):
             from cronsim import CronSimError
         except ImportError:
             return ["cron expressions need cronsim; install it with: pip install cronsim"]
-        found = super().mistakes()
+        mistakes = super().mistakes()
         try:
             ZoneInfo(self.tz)
         except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
             if available_timezones():
-                found.append(f"tz={self.tz!r} is no time zone of this machine; Europe/Berlin is one")
+                mistakes.append(f"tz={self.tz!r} is no time zone of this machine; Europe/Berlin is one")
             else:
-                found.append(f"tz={self.tz!r}: this machine has no time zones; install them with: pip install tzdata")
+                mistakes.append(
+                    f"tz={self.tz!r}: this machine has no time zones; install them with: pip install tzdata"
+                )
         else:
             try:
                 self.after(0.0)
             except (CronSimError, StopIteration) as error:
-                found.append(f"{self.expression!r} is no cron expression: {error or 'it is never due'}")
-        return found
+                mistakes.append(f"{self.expression!r} is no cron expression: {error or 'it is never due'}")
+        return mistakes
 
     def warnings(self) -> list[str]:
         """See `Schedule.warnings`."""
         fields = self.expression.split()[-5:]
         if len(fields) < 5:
             return []
-        found: list[str] = []
+        warnings: list[str] = []
         if not self.names_zone and (zone := zone_other_than_utc()):
-            found.append(
+            warnings.append(
                 f"{self.expression!r} names no zone, so it counts in UTC, although settings.TIME_ZONE is {zone!r}: "
                 f"write tz={zone!r}, or tz='UTC' to keep its times"
             )
         minute, hour = fields[:2]
         if minute == "*" and re.fullmatch(r"(\*/)?\d+", hour):
-            found.append(
+            warnings.append(
                 f"{self.expression!r} is due in every minute of its hours: write 0 for the minute, or 0-59 if you mean "
                 "each minute"
             )
         for field, unit, count in ((minute, "minutes", 60), (hour, "hours", 24)):
             if (step := re.fullmatch(r"\*/(\d+)", field)) and int(step[1]) > count:
-                found.append(
+                warnings.append(
                     f"{self.expression!r} is due every {count} {unit}, because cron counts only so far: write "
                     f"@every({unit}={step[1]})"
                 )
-        return found
+        return warnings

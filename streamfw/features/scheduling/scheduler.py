@@ -26,25 +26,25 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError
-from streamfw.message import CONTENT_TYPE, DUE, JOB, Headers, Outgoing
+from streamfw.message import CONTENT_TYPE, DUE, JOB_HEADER, Headers, Outgoing
 from streamfw.util.clock import wall_time
 
-from .pauses import Reader, is_paused
-from .runs import note_run
+from .pauses import ScheduleSubscriber, is_paused
+from .runs import record_run
 from .schedule import Schedule
 
 logger = logging.getLogger("streamfw")
-_LOOK: Final = 60.0  # seconds until the wall clock is read again
-_PAUSED: Final = 2.0  # seconds between two looks whether a pause has ended
-_ON_TIME: Final = 60.0  # seconds by which a firing may be late and not count as missed
-_CHANGED: Final = (
+_CLOCK_CHECK_SECONDS: Final = 60.0  # seconds until the wall clock is read again
+_PAUSE_POLL_SECONDS: Final = 2.0  # between two checks whether a pause has ended
+_LATE_TOLERANCE_SECONDS: Final = 60.0  # seconds by which a firing may be late and not count as missed
+_RULE_CHANGED_WARNING: Final = (
     "%s has changed from %r to %r, and counts from now. If these are two apps, they take each other's firings: give "
     "each its own App(name=)"
 )
 _HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
 
 
-class Scheduled(msgspec.Struct, frozen=True):
+class ScheduleEntry(msgspec.Struct, frozen=True):
     """A schedule, the name of its queue, its broker, and its function."""
 
     name: str
@@ -54,138 +54,151 @@ class Scheduled(msgspec.Struct, frozen=True):
 
 
 class Scheduler(Component):
-    """One per app with schedules. `readers`: the subscribers, by their broker and queue."""
+    """The component that fires all schedules of one app. `subscribers` has their subscribers, by broker and queue."""
 
     name = "schedules"
 
-    def __init__(self, scheduled: list[Scheduled], readers: Mapping[tuple[str, str], Reader]) -> None:
-        self._readers = readers
-        self._scheduled = scheduled
-        self._next: dict[str, float] = {}
-        self._ending = asyncio.Event()
-        self._skew = 0.0
-        self._troubles = {one.name: Trouble(logger, one.name) for one in scheduled}
-        self._skipping: set[str] = set()
+    def __init__(self, entries: list[ScheduleEntry], subscribers: Mapping[tuple[str, str], ScheduleSubscriber]) -> None:
+        self._subscribers = subscribers
+        self._entries = entries
+        self._next_due: dict[str, float] = {}  # by schedule name
+        self._stopping = asyncio.Event()
+        self._loop_clock_offset = 0.0  # the event loop's time minus `time.monotonic()`, at the start
+        self._troubles = {entry.name: Trouble(logger, entry.name) for entry in entries}
+        self._skipping: set[str] = set()  # the schedules whose overlap has been logged
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`."""
+        """Register all schedules in their stores."""
         self._app = app
-        self._ending = asyncio.Event()
-        self._skew = asyncio.get_running_loop().time() - time.monotonic()
-        await asyncio.gather(*map(self._define, self._scheduled))
+        self._stopping = asyncio.Event()
+        self._loop_clock_offset = asyncio.get_running_loop().time() - time.monotonic()
+        await asyncio.gather(*map(self._register, self._entries))
 
-    async def _define(self, one: Scheduled) -> None:
-        rule = " ".join(one.schedule.name.split())
-        store = ScheduleStore.of(self._app.connection(one.broker))
-        if earlier := await store.define_schedule(one.name, rule, self.now()):
-            logger.warning(_CHANGED, one.name, earlier, rule)
+    async def _register(self, entry: ScheduleEntry) -> None:
+        """Store a schedule's rule, and warn if it replaces another rule."""
+        rule = " ".join(entry.schedule.name.split())
+        store = ScheduleStore.of(self._app.connection(entry.broker))
+        if earlier_rule := await store.define_schedule(entry.name, rule, self.now()):
+            logger.warning(_RULE_CHANGED_WARNING, entry.name, earlier_rule, rule)
 
     async def run(self) -> None:
-        """See `Component.run`."""
+        """Fire all schedules until the app stops, with one task for each."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for one in self._scheduled:
-                    tasks.create_task(self._fire_for_ever(one), name="streamfw firing a schedule")
+                for entry in self._entries:
+                    tasks.create_task(self._run_schedule(entry), name="streamfw firing a schedule")
         except ExceptionGroup as errors:
             first = errors.exceptions[0]
             raise first from first.__cause__
 
     def health(self) -> Health:
-        """See `Component.health`."""
+        """Report the first schedule whose store is failing, if there is one."""
         reasons = [text for trouble in self._troubles.values() if (text := trouble.text)]
         return Health(False, reasons[0]) if reasons else Health(True)
 
     def stop(self) -> None:
         """See `Component.stop`."""
-        self._ending.set()
+        self._stopping.set()
 
     def gauges(self) -> dict[str, float]:
         """The seconds until the next firing of each schedule."""
         now = time.time()
-        return {f"{name.replace('.', '_').replace('-', '_')}_due_in": due - now for name, due in self._next.items()}
+        return {f"{name.replace('.', '_').replace('-', '_')}_due_in": due - now for name, due in self._next_due.items()}
 
     def now(self) -> float:
         """Return the time of day, which a virtual clock of the event loop has moved."""
-        return time.time() + asyncio.get_running_loop().time() - time.monotonic() - self._skew
+        return time.time() + asyncio.get_running_loop().time() - time.monotonic() - self._loop_clock_offset
 
-    async def _fire_for_ever(self, one: Scheduled) -> None:
-        attempts = 0
-        reader = self._readers[one.broker, one.name]
-        while not self._ending.is_set():
+    async def _run_schedule(self, entry: ScheduleEntry) -> None:
+        """Wait for each due time of one schedule and fire it, until the app stops.
+
+        Transient broker errors are retried.
+        """
+        failures = 0
+        subscriber = self._subscribers[entry.broker, entry.name]
+        while not self._stopping.is_set():
             try:
-                last = await ScheduleStore.of(self._app.connection(one.broker)).fired(one.name, self.now())
-                due = one.schedule.after(last)
-                self._next[one.name] = due
-                now = self.now()  # before the look at the pause, which says nothing about a later time
+                last_fired = await ScheduleStore.of(self._app.connection(entry.broker)).fired(entry.name, self.now())
+                due = entry.schedule.after(last_fired)
+                self._next_due[entry.name] = due
+                now = self.now()  # read before the pause is checked, because that check says nothing about a later time
                 if due > now:
-                    self._troubles[one.name].worked()
-                    while (left := due - self.now()) > 0 and not self._ending.is_set():
-                        await self._sleep(min(left, _LOOK))
-                elif await is_paused(one.schedule, reader, self._app.connection(one.broker)):
-                    await self._sleep(_PAUSED)
+                    self._troubles[entry.name].worked()
+                    while (remaining := due - self.now()) > 0 and not self._stopping.is_set():
+                        await self._sleep(min(remaining, _CLOCK_CHECK_SECONDS))
+                elif await is_paused(entry.schedule, subscriber, self._app.connection(entry.broker)):
+                    await self._sleep(_PAUSE_POLL_SECONDS)
                 else:
-                    await self._fire(one, last, now)
-                attempts = 0
-                self._troubles[one.name].worked()
+                    await self._fire_due(entry, last_fired, now)
+                failures = 0
+                self._troubles[entry.name].worked()
             except BrokerError as error:
                 if not error.transient:
                     raise
-                self._troubles[one.name].failed(error)
-                attempts += 1
-                await self._sleep(min(backoff(attempts), 5.0))
+                self._troubles[entry.name].failed(error)
+                failures += 1
+                await self._sleep(min(backoff(failures), 5.0))
 
-    async def _fire(self, one: Scheduled, last: float, now: float) -> None:
-        due = one.schedule.between(last, now)
-        if one.schedule.missed != "all":
-            wanted = due[-1:]
-            if one.schedule.missed == "skip" and due and due[-1] < now - _ON_TIME:
-                wanted = []
+    async def _fire_due(self, entry: ScheduleEntry, last_fired: float, now: float) -> None:
+        """Publish the firings that `missed` and `overlap` allow, and move the stored time to the last due time.
+
+        Nothing is published if another process has already moved that time from `last_fired`.
+        """
+        due_times = entry.schedule.between(last_fired, now)
+        if entry.schedule.missed != "all":
+            times_to_fire = due_times[-1:]
+            if entry.schedule.missed == "skip" and due_times and due_times[-1] < now - _LATE_TOLERANCE_SECONDS:
+                times_to_fire = []
         else:
-            wanted = due
-        if wanted and one.schedule.overlap == "skip" and await self._overlaps(one, last):
-            wanted = []
-        if due:
-            messages = [_firing(one, moment) for moment in wanted]
-            store = ScheduleStore.of(self._app.connection(one.broker))
-            if await store.fire(one.name, last, due[-1], messages) and messages:
-                await note_run(store, one.name)
+            times_to_fire = due_times
+        if times_to_fire and entry.schedule.overlap == "skip" and await self._overlaps(entry, last_fired):
+            times_to_fire = []
+        if due_times:
+            messages = [_firing_message(entry, moment) for moment in times_to_fire]
+            store = ScheduleStore.of(self._app.connection(entry.broker))
+            if await store.fire(entry.name, last_fired, due_times[-1], messages) and messages:
+                await record_run(store, entry.name)
 
-    async def _overlaps(self, one: Scheduled, last: float) -> bool:
+    async def _overlaps(self, entry: ScheduleEntry, last_fired: float) -> bool:
         """Return whether an earlier firing is unfinished. The first of several such cases in a row is logged."""
-        connection = self._app.connection(one.broker)
-        if not await ScheduleStore.of(connection).has_unfinished(one.name):
-            self._skipping.discard(one.name)
+        connection = self._app.connection(entry.broker)
+        if not await ScheduleStore.of(connection).has_unfinished(entry.name):
+            self._skipping.discard(entry.name)
             return False
-        if one.name not in self._skipping and await ScheduleStore.of(connection).fired(one.name, last) == last:
-            self._skipping.add(one.name)
-            logger.info("%s: firings are skipped until the last one has ended", one.name)
+        if (
+            entry.name not in self._skipping
+            and await ScheduleStore.of(connection).fired(entry.name, last_fired) == last_fired
+        ):
+            self._skipping.add(entry.name)
+            logger.info("%s: firings are skipped until the last one has ended", entry.name)
         return True
 
     async def _sleep(self, seconds: float) -> None:
+        """Sleep for `seconds`, or until the scheduler is stopped."""
         try:
             async with asyncio.timeout(seconds):
-                await self._ending.wait()
+                await self._stopping.wait()
         except TimeoutError:
             pass
 
 
-async def fire_now(one: Scheduled, store: ScheduleStore, is_job: bool = False) -> str | None:
+async def fire_now(entry: ScheduleEntry, store: ScheduleStore, is_job: bool = False) -> str | None:
     """Publish a firing outside of the schedule. Return its message id, or None if `overlap` leaves it out.
     `is_job`: its subscriber is to record it, even if regular firings have no records."""
     while True:
-        last = await store.fired(one.name, wall_time())
-        if one.schedule.overlap == "skip" and await store.has_unfinished(one.name):
+        last_fired = await store.fired(entry.name, wall_time())
+        if entry.schedule.overlap == "skip" and await store.has_unfinished(entry.name):
             return None
         # The stored time moves slightly, so that a process which has made the same check meanwhile must repeat it.
-        firing = _firing(one, wall_time())
+        firing = _firing_message(entry, wall_time())
         if is_job:
-            firing.headers = firing.headers.merged({JOB: "1"})
-        if await store.fire(one.name, last, last + 1e-6, [firing]):
-            await note_run(store, one.name)
+            firing.headers = firing.headers.merged({JOB_HEADER: "1"})
+        if await store.fire(entry.name, last_fired, last_fired + 1e-6, [firing]):
+            await record_run(store, entry.name)
             return firing.message_id
 
 
-def _firing(one: Scheduled, moment: float) -> Outgoing:
-    identity = f"{one.name}@{datetime.fromtimestamp(moment, UTC).isoformat()}"
-    body = msgspec.json.encode(one.schedule.local(moment).isoformat())
-    return Outgoing(name=one.name, body=body, message_id=identity, headers=_HEADERS.merged({DUE: f"{moment:.3f}"}))
+def _firing_message(entry: ScheduleEntry, moment: float) -> Outgoing:
+    message_id = f"{entry.name}@{datetime.fromtimestamp(moment, UTC).isoformat()}"
+    body = msgspec.json.encode(entry.schedule.local(moment).isoformat())
+    return Outgoing(name=entry.name, body=body, message_id=message_id, headers=_HEADERS.merged({DUE: f"{moment:.3f}"}))

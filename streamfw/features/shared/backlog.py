@@ -1,9 +1,12 @@
-"""The waiting messages of a group, by key. A part of the state machine; see `machine`.
+"""The waiting messages of a shared reader's group, by key. A part of the state machine in `state_machine.py`.
 
-Theory of operation
-    Each key lists its waiting addresses in order. Keys that can give a message stand in a ring. A key with `share`
-    waiting messages is *parked*: scans only count its further messages, and go on for the other keys. A `Refill` lists
-    them later. So a flood in one key costs constant memory and delays no other key.
+A message is known only by its *address*: an integer with the partition in its high bits and the offset in the low
+`OFFSET_BITS`. A key is known by its hash. A `Scan` is a request that indexes a range of the log: it brings the hash and
+the address of each record.
+
+Each key lists its waiting addresses in order. Keys that have a claimable message take turns in a round-robin queue. A
+key with `GroupLimits.share` waiting messages is *parked*: scans only count its further messages, and go on for the
+other keys. A `Refill` lists them later. So a flood in one key costs constant memory and delays no other key.
 """
 
 from __future__ import annotations
@@ -20,27 +23,27 @@ from streamfw.contracts.logs import OFFSET_BITS, PARTITIONS, Scan
 from .requests import Int64, Refill
 
 
-class Limits(msgspec.Struct, frozen=True, array_like=True):
-    """The bounds of one group's state. They are rules, so all replicas must have the same."""
+class GroupLimits(msgspec.Struct, frozen=True, array_like=True):
+    """The bounds of one group's state. They decide what a request does, so all replicas must have the same."""
 
-    share: int = 10_000
-    waiting: int = 1_000_000
-    keys: int = 120_000
-    leased: int = 120_000
+    share: int = 10_000  # listed waiting messages of one key; at this number it is parked
+    waiting: int = 1_000_000  # listed waiting messages of all keys
+    keys: int = 120_000  # keys with waiting or leased messages
+    leased: int = 120_000  # leased messages of all keys
     leased_per_key: int = 100_000
 
 
-class Key(msgspec.Struct, gc=False, eq=False):
-    """One key. `busy` counts its leased messages. It is `locked` by an ordered claim until none is left."""
+class KeyState(msgspec.Struct, gc=False, eq=False):
+    """The waiting messages of one key, and the number of its leased ones."""
 
-    name: int
-    waiting: array[int]
-    busy: int = 0
-    queued: bool = False
-    locked: bool = False
+    name: int  # the hash of the message key
+    waiting: array[int]  # addresses, in ascending order
+    leased: int = 0
+    is_queued: bool = False  # it is in `Backlog.ready_keys`
+    is_locked: bool = False  # set by an ordered claim, until none of its messages is leased
 
 
-class Parked(msgspec.Struct, array_like=True, gc=False):
+class ParkedKey(msgspec.Struct, array_like=True, gc=False):
     """The unlisted messages of a key: at most `count`, from address `first` on."""
 
     first: int
@@ -48,145 +51,169 @@ class Parked(msgspec.Struct, array_like=True, gc=False):
 
 
 class Backlog:
-    """`scanned` is the next address to index in each partition, and `starts` the first one that the log has."""
+    """The waiting messages of one group, and how far the log has been indexed."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: GroupLimits) -> None:
         self.limits = limits
-        self.keys: dict[int, Key] = {}
-        self.ring: deque[Key] = deque()
-        self.parked: dict[int, Parked] = {}
-        self.scanned: dict[int, int] = {}
+        self.keys: dict[int, KeyState] = {}  # by hash; only keys with waiting or leased messages
+        self.ready_keys: deque[KeyState] = deque()  # the keys that have a claimable message, in round-robin order
+        self.parked: dict[int, ParkedKey] = {}  # by the key's hash
+        self.scanned: dict[int, int] = {}  # by partition: the next address to index
         self.terms: dict[int, tuple[int, int]] = {}  # the end and the term of each partition's last scan
-        self.starts: dict[int, int] = {}
-        self.waiting = 0
+        self.log_starts: dict[int, int] = {}  # by partition: the first address that the log still has
+        self.waiting = 0  # the number of listed waiting messages
 
     @property
-    def full(self) -> bool:
-        """True while scans do nothing."""
+    def is_full(self) -> bool:
+        """Whether a limit is reached, so that scans are ignored."""
         return self.waiting >= self.limits.waiting or len(self.keys) >= self.limits.keys
 
-    def position(self, partition: int) -> int:
+    def scan_position(self, partition: int) -> int:
         """Return the next address to index."""
         return self.scanned.get(partition, partition << OFFSET_BITS)
 
-    def key(self, name: int) -> Key:
+    def key(self, key_hash: int) -> KeyState:
         """Return a key, which is created if necessary."""
-        return self.keys.get(name) or self.keys.setdefault(name, Key(name, array("q")))
+        return self.keys.get(key_hash) or self.keys.setdefault(key_hash, KeyState(key_hash, array("q")))
 
-    def offer(self, key: Key) -> None:
-        """Put a key into the ring if it can give a message, and forget it if it has none at all."""
+    def enqueue_or_forget(self, key: KeyState) -> None:
+        """Add a key to `ready_keys` if it has a claimable message, and forget it if it has no message at all."""
         if key.waiting:
-            if not (key.queued or key.locked) and key.busy < self.limits.leased_per_key:
-                key.queued = True
-                self.ring.append(key)
-        elif not key.busy:
+            if not (key.is_queued or key.is_locked) and key.leased < self.limits.leased_per_key:
+                key.is_queued = True
+                self.ready_keys.append(key)
+        elif not key.leased:
             del self.keys[key.name]
 
-    def free(self, keys: Iterable[Key]) -> None:
-        """Count one leased message less for each of `keys`."""
-        known = self.keys
-        append = self.ring.append
-        for key in keys:
-            busy = key.busy - 1
-            key.busy = busy
-            if key.queued:
-                continue
-            if busy:
-                if key.waiting and not key.locked:
-                    self.offer(key)
-            elif key.waiting:
-                key.locked = False
-                key.queued = True
-                append(key)
-            else:
-                del known[key.name]
+    def release_keys(self, keys: Iterable[KeyState]) -> None:
+        """Count one leased message less for each entry of `keys`.
 
-    def put(self, name: int, address: int) -> None:
+        A key without leased messages is unlocked or forgotten.
+        """
+        keys_by_hash = self.keys
+        enqueue = self.ready_keys.append
+        for key in keys:
+            leased = key.leased - 1
+            key.leased = leased
+            if key.is_queued:
+                continue
+            if leased:
+                if key.waiting and not key.is_locked:
+                    self.enqueue_or_forget(key)
+            elif key.waiting:
+                key.is_locked = False
+                key.is_queued = True
+                enqueue(key)
+            else:
+                del keys_by_hash[key.name]
+
+    def requeue(self, key_hash: int, address: int) -> None:
         """Let a message wait again, before the later ones of its key."""
-        key = self.key(name)
+        key = self.key(key_hash)
         insort(key.waiting, address)
         self.waiting += 1
-        self.offer(key)
+        self.enqueue_or_forget(key)
 
-    def remove(self, name: int, address: int) -> Key:
-        """Take a waiting message out of turn. It counts as leased for its key."""
-        key = self.keys[name]
+    def remove(self, key_hash: int, address: int) -> KeyState:
+        """Take one particular waiting message, outside the round-robin order, and return its key.
+
+        It counts as leased there.
+        """
+        key = self.keys[key_hash]
         del key.waiting[bisect_left(key.waiting, address)]
         self.waiting -= 1
-        key.busy += 1
-        if key.queued and not key.waiting:
-            key.queued = False
-            self.ring.remove(key)
+        key.leased += 1
+        if key.is_queued and not key.waiting:
+            key.is_queued = False
+            self.ready_keys.remove(key)
         return key
 
-    def take(self, limit: int, run: int, greedy: bool, tried: Container[int]) -> tuple[list[int], list[Key]]:
-        """Take messages in turn; see `Claim`. Return them with their keys."""
-        ring = self.ring
-        left = limit
+    def take(
+        self, limit: int, run_length: int, is_greedy: bool, tried: Container[int]
+    ) -> tuple[list[int], list[KeyState]]:
+        """Take up to `limit` messages from the keys, round robin. Return their addresses and the key of each.
+
+        - `run_length`: 0 for an unordered claim. An ordered claim locks each key, and leases at most this many of its
+          messages.
+        - `is_greedy`: take all that a key can give before going to the next key.
+        - `tried`: the addresses that have been delivered before.
+        """
+        ready_keys = self.ready_keys
+        remaining = limit
         addresses: list[int] = []
-        keys: list[Key] = []
-        unlocked: list[Key] = []
-        while left and ring:
-            key = ring.popleft()
-            key.queued = False
-            if run and not 0 <= key.name < PARTITIONS:
-                key.locked = True
-                if key.busy:  # an unordered claim has some of its messages
+        keys: list[KeyState] = []
+        unlocked: list[KeyState] = []
+        while remaining and ready_keys:
+            key = ready_keys.popleft()
+            key.is_queued = False
+            # Hashes below `PARTITIONS` stand for messages without a key, which have no order.
+            if run_length and not 0 <= key.name < PARTITIONS:
+                key.is_locked = True
+                if key.leased:  # an unordered claim has some of its messages
                     continue
             else:
                 unlocked.append(key)
             addresses.append(key.waiting.pop(0))
             keys.append(key)
-            key.busy += 1
-            left -= 1
-            if greedy:
-                left -= self._take_more(key, left, run, addresses, keys)
-        if left and not greedy:
+            key.leased += 1
+            remaining -= 1
+            if is_greedy:
+                remaining -= self._take_from_key(key, remaining, run_length, addresses, keys)
+        if remaining and not is_greedy:
             # A message that has failed before comes alone, because a run behind it would be read for each attempt.
-            more = [
-                k for k, first in zip(keys, addresses, strict=True) if k.waiting and not (k.locked and first in tried)
+            keys_with_more = [
+                key
+                for key, first in zip(keys, addresses, strict=True)
+                if key.waiting and not (key.is_locked and first in tried)
             ]
-            while left and more:
-                step = left // len(more) or 1
-                turn = more
-                more = []
-                for key in turn:
-                    if count := self._take_more(key, min(step, left), run, addresses, keys):
-                        left -= count
-                        more.append(key)
+            while remaining and keys_with_more:
+                per_key = remaining // len(keys_with_more) or 1
+                this_round = keys_with_more
+                keys_with_more = []
+                for key in this_round:
+                    if count := self._take_from_key(key, min(per_key, remaining), run_length, addresses, keys):
+                        remaining -= count
+                        keys_with_more.append(key)
             if len(unlocked) > 1:  # the key that gave last comes last
                 unlocked = list(dict.fromkeys(reversed(keys)))[::-1]
         for key in unlocked:
-            self.offer(key)
+            self.enqueue_or_forget(key)
         self.waiting -= len(addresses)
         return addresses, keys
 
-    def follow(self, held: Sequence[Key], limit: int, run: int) -> tuple[list[int], list[Key]]:
-        """Like `take`, from locked keys."""
+    def take_from_locked(
+        self, locked_keys: Sequence[KeyState], limit: int, run_length: int
+    ) -> tuple[list[int], list[KeyState]]:
+        """Like `take`, but take further messages from keys that the claimer has already locked."""
         addresses: list[int] = []
-        keys: list[Key] = []
-        for key in held[:limit]:
-            self.waiting -= self._take_more(key, limit // len(held) or 1, run, addresses, keys)
+        keys: list[KeyState] = []
+        for key in locked_keys[:limit]:
+            self.waiting -= self._take_from_key(key, limit // len(locked_keys) or 1, run_length, addresses, keys)
         return addresses, keys
 
-    def _take_more(self, key: Key, most: int, run: int, addresses: list[int], keys: list[Key]) -> int:
-        room = (min(run, self.limits.leased_per_key) if key.locked else self.limits.leased_per_key) - key.busy
-        count = max(0, min(most, room, len(key.waiting)))
+    def _take_from_key(
+        self, key: KeyState, limit: int, run_length: int, addresses: list[int], keys: list[KeyState]
+    ) -> int:
+        """Move up to `limit` waiting messages of a key to `addresses` and `keys`, and return their number."""
+        capacity = (
+            min(run_length, self.limits.leased_per_key) if key.is_locked else self.limits.leased_per_key
+        ) - key.leased
+        count = max(0, min(limit, capacity, len(key.waiting)))
         addresses += key.waiting[:count]
         del key.waiting[:count]
         keys += [key] * count
-        key.busy += count
+        key.leased += count
         return count
 
     def current_terms(self) -> dict[int, int]:
         """Return the `Scan.term` of each partition by its position, unless the position has moved without a scan."""
-        return {end: term for partition, (end, term) in self.terms.items() if end == self.position(partition)}
+        return {end: term for partition, (end, term) in self.terms.items() if end == self.scan_position(partition)}
 
     def scan(self, scan: Scan) -> bool:
         """Index the part of a scan that continues its partition. Return False if there is none."""
         partition = scan.first >> OFFSET_BITS
-        position = self.position(partition)
-        if not scan.first <= position < scan.end or self.full:
+        position = self.scan_position(partition)
+        if not scan.first <= position < scan.end or self.is_full:
             return False
         self.scanned[partition] = scan.end
         if scan.term >= 0:
@@ -201,75 +228,75 @@ class Backlog:
         keys = self.keys
         parked = self.parked
         share = self.limits.share
-        append = self.ring.append
-        for name, address in records:
-            if parked and name in parked:
-                parked[name].count += 1
+        enqueue = self.ready_keys.append
+        for key_hash, address in records:
+            if parked and key_hash in parked:
+                parked[key_hash].count += 1
                 count -= 1
-            elif (key := keys.get(name)) is None:
-                key = Key(name, array("q", (address,)), 0, True)
-                keys[name] = key
-                append(key)
+            elif (key := keys.get(key_hash)) is None:
+                key = KeyState(key_hash, array("q", (address,)), 0, True)
+                keys[key_hash] = key
+                enqueue(key)
             elif len(key.waiting) < share:
                 key.waiting.append(address)
-                if not (key.queued or key.locked):
-                    self.offer(key)
+                if not (key.is_queued or key.is_locked):
+                    self.enqueue_or_forget(key)
             else:
-                parked[name] = Parked(address, 1)
+                parked[key_hash] = ParkedKey(address, 1)
                 count -= 1
         self.waiting += count
         return True
 
-    def room(self, name: int) -> int:
+    def key_capacity(self, key_hash: int) -> int:
         """Return how many more addresses a key may list."""
-        key = self.keys.get(name)
+        key = self.keys.get(key_hash)
         return max(0, self.limits.share - (len(key.waiting) if key else 0))
 
     def refill(self, refill: Refill) -> bool:
         """List more messages of parked keys. Return False if no key continues in this range."""
-        position = self.position(refill.first >> OFFSET_BITS)
+        position = self.scan_position(refill.first >> OFFSET_BITS)
         end = min(refill.end, position)
-        used = False
-        for name, addresses in refill.addresses.items():
-            parked = self.parked.get(name)
+        was_used = False
+        for key_hash, addresses in refill.addresses.items():
+            parked = self.parked.get(key_hash)
             if parked is None or not refill.first <= parked.first < end:
                 continue
-            used = True
-            new = addresses[bisect_left(addresses, parked.first) : bisect_left(addresses, end)]
-            count = min(len(new), self.room(name))
-            key = self.key(name)
-            key.waiting.extend(new[:count])
+            was_used = True
+            unlisted = addresses[bisect_left(addresses, parked.first) : bisect_left(addresses, end)]
+            count = min(len(unlisted), self.key_capacity(key_hash))
+            key = self.key(key_hash)
+            key.waiting.extend(unlisted[:count])
             self.waiting += count
-            self.offer(key)
-            parked.first = new[count] if count < len(new) else end
+            self.enqueue_or_forget(key)
+            parked.first = unlisted[count] if count < len(unlisted) else end
             parked.count = parked.count - count
             if parked.first >= position or parked.count <= 0:
-                del self.parked[name]
-        return used
+                del self.parked[key_hash]
+        return was_used
 
-    def drop(self, partition: int, before: int) -> list[int]:
+    def drop_listed(self, partition: int, before: int) -> list[int]:
         """Remove and return the listed messages of a partition before an address."""
-        gone: list[int] = []
-        for key in [k for k in self.keys.values() if k.name % PARTITIONS == partition and k.waiting]:
+        dropped: list[int] = []
+        for key in [key for key in self.keys.values() if key.name % PARTITIONS == partition and key.waiting]:
             count = bisect_left(key.waiting, before)
-            gone += key.waiting[:count]
+            dropped += key.waiting[:count]
             del key.waiting[:count]
             if not key.waiting:
-                key.queued = False
-                self.offer(key)
-        self.ring = deque(key for key in self.ring if key.queued)
-        self.waiting -= len(gone)
-        return gone
+                key.is_queued = False
+                self.enqueue_or_forget(key)
+        self.ready_keys = deque(key for key in self.ready_keys if key.is_queued)
+        self.waiting -= len(dropped)
+        return dropped
 
-    def skip(self, partition: int, before: int) -> int:
+    def skip_parked(self, partition: int, before: int) -> int:
         """Move the parked keys of a partition on to an address. Return how many messages they have surely lost."""
         lost = 0
-        rest = max(0, self.position(partition) - before)
-        for name, parked in list(self.parked.items()):
-            if name % PARTITIONS == partition and parked.first < before:
-                lost += max(0, parked.count - rest)
+        indexed_after = max(0, self.scan_position(partition) - before)
+        for key_hash, parked in list(self.parked.items()):
+            if key_hash % PARTITIONS == partition and parked.first < before:
+                lost += max(0, parked.count - indexed_after)
                 parked.first = before
-                parked.count = min(parked.count, rest)
-                if not rest:
-                    del self.parked[name]
+                parked.count = min(parked.count, indexed_after)
+                if not indexed_after:
+                    del self.parked[key_hash]
         return lost

@@ -1,11 +1,13 @@
-"""Passes a group's position on: from another form of the group to its journal, and beyond a `forget`.
+"""Carries a shared group's position over: from another kind of subscription to its journal, and past a `forget_group`.
 
-Theory of operation
-    A group may have several positions on one log, such as its journal and a consumer group of Kafka. A message is
-    finished if any of them says so. A reader merges them before its first claim, and a repeat changes nothing.
+A group may have several positions on one log, such as its journal and a consumer group of Kafka. A message is finished
+if any of them says so. A reader merges them before its first claim, and a repeat changes nothing.
 
-    A forgotten group leaves a second journal, which only holds the end of the log at that time. If the group returns,
-    it continues there, or at a later `start`. So neither finished nor discarded messages come again.
+A position in one partition is a `Progress`: the first unfinished address, and from there one digit per offset, "0" for
+a finished message and "1" for an unfinished one. An address is a partition and an offset in one integer.
+
+A forgotten group leaves a second journal, which only holds the end of the log at that time. If the group returns, it
+continues there, or at a later `start`. So neither finished nor discarded messages come again.
 """
 
 from __future__ import annotations
@@ -24,135 +26,157 @@ from streamfw.contracts.logs import (
     ReadableLog,
     Removed,
     Scan,
-    packed,
+    pack_int64s,
 )
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerRefused
 
-from .inspection import inspecting, status_of
-from .machine import Machine, Result
+from .inspection import group_status, inspect_group
+from .machine import RequestResult, StateMachine
 from .replica import Replica
 from .requests import Request, Seek
 
 logger = logging.getLogger("streamfw.shared")
 
-FORGOTTEN: Final = " forgotten"
-"""Follows the identity of a log, for the journals of its forgotten groups."""
-WINDOW: Final = 200_000  # offsets behind the first unfinished one, of which a `Progress` tells
+FORGOTTEN_SUFFIX: Final = " forgotten"
+"""Appended to the identity of a log, for the journals of its forgotten groups."""
+PROGRESS_WINDOW: Final = 200_000  # offsets after the first unfinished one that a `Progress` covers
 
 
-def offsets_in(addresses: Iterable[int]) -> dict[int, int]:
+def offsets_by_partition(addresses: Iterable[int]) -> dict[int, int]:
     """Return the offsets by partition."""
     return {address >> OFFSET_BITS: address & OFFSET_MASK for address in addresses}
 
 
-def merged(*some: Progress) -> Progress:
-    """Return what any of these has finished, in its shortest form."""
-    first = max(one.first for one in some)
-    tails = [one.digits[first - one.first :] for one in some]
+def merge_progress(*progresses: Progress) -> Progress:
+    """Return a progress in which a message is finished if it is in any of these, in its shortest form."""
+    first = max(progress.first for progress in progresses)
+    tails = [progress.digits[first - progress.first :] for progress in progresses]
     digits = "".join(map(min, zip_longest(*tails, fillvalue="1"))).rstrip("1")
-    rest = digits.lstrip("0")
-    return Progress(first + len(digits) - len(rest), rest)
+    from_first_unfinished = digits.lstrip("0")
+    return Progress(first + len(digits) - len(from_first_unfinished), from_first_unfinished)
 
 
-def progress_of(machine: Machine, window: int = WINDOW) -> dict[int, Progress]:
+def progress_of(machine: StateMachine, window: int = PROGRESS_WINDOW) -> dict[int, Progress]:
     """Return the progress by partition. It ends at the first parked key, whose further messages are not listed."""
     ends = dict(machine.backlog.scanned)
     for parked in machine.backlog.parked.values():
         ends[parked.first >> OFFSET_BITS] = min(parked.first, ends[parked.first >> OFFSET_BITS])
-    lists = [key.waiting for key in machine.backlog.keys.values() if key.waiting]
+    waiting_by_key = [key.waiting for key in machine.backlog.keys.values() if key.waiting]
     leased = [address for lease in machine.leases.values() for address in lease.addresses]
-    firsts = dict(ends)
-    for address in (*[some[0] for some in lists], *leased):
-        firsts[address >> OFFSET_BITS] = min(address, firsts[address >> OFFSET_BITS])
-    maps = {part: bytearray(b"0") * min(window, ends[part] - first) for part, first in firsts.items()}
-    for some in (*lists, *zip(leased)):
-        first = firsts[some[0] >> OFFSET_BITS]
-        digits = maps[some[0] >> OFFSET_BITS]
-        for address in some:
+    first_unfinished = dict(ends)
+    for address in (*[addresses[0] for addresses in waiting_by_key], *leased):
+        first_unfinished[address >> OFFSET_BITS] = min(address, first_unfinished[address >> OFFSET_BITS])
+    digits_by_partition = {
+        partition: bytearray(b"0") * min(window, ends[partition] - first)
+        for partition, first in first_unfinished.items()
+    }
+    # Each is sorted and within one partition; `zip` wraps each leased address in a tuple.
+    for addresses in (*waiting_by_key, *zip(leased)):
+        first = first_unfinished[addresses[0] >> OFFSET_BITS]
+        digits = digits_by_partition[addresses[0] >> OFFSET_BITS]
+        for address in addresses:
             if address - first >= len(digits):
                 break
             digits[address - first] = ord("1")
-    return {part: Progress(first, maps[part].decode().rstrip("1")) for part, first in firsts.items()}
+    return {
+        partition: Progress(first, digits_by_partition[partition].decode().rstrip("1"))
+        for partition, first in first_unfinished.items()
+    }
 
 
-async def take_over(log: ReadableLog, replica: Replica, store: JournalStore, group: str) -> None:
+async def take_over_positions(log: ReadableLog, replica: Replica, store: JournalStore, group: str) -> None:
     """Merge the group's other positions into its journal. They overrule the `start` of a new group."""
     start: list[int] = []
-    if log.start != "earliest":  # first, or it might pass messages of a process that has begun meanwhile
-        with suppress(ValueError):  # the survey reports it
+    # Located first, or it might lie beyond messages of a process that has started meanwhile.
+    if log.start != "earliest":
+        with suppress(ValueError):  # `ReadableLog.survey` reports an invalid start
             start = await log.locate(log.start)
     await replica.submit([])
-    others = await log.positions_of(group, replica.machine.now)
+    other_positions = await log.positions_of(group, replica.machine.now)
     if not replica.machine.epoch:
         with suppress(Removed):
-            left = Replica(await store.open_journal(log.identity + FORGOTTEN, group, False), replica.what)
-            await left.load()
-            if left.machine.epoch == log.epoch:
-                others[WHERE_FORGOTTEN] = progress_of(left.machine).values()
-    if start and WHERE_FORGOTTEN in others:
-        others["its start, whichever is later"] = [Progress(address) for address in start]
-    await _merge(log, replica, others, replica.submit)
+            forgotten = Replica(await store.open_journal(log.identity + FORGOTTEN_SUFFIX, group, False), replica.what)
+            await forgotten.load()
+            if forgotten.machine.epoch == log.epoch:
+                other_positions[WHERE_FORGOTTEN] = progress_of(forgotten.machine).values()
+    if start and WHERE_FORGOTTEN in other_positions:
+        other_positions["its start, whichever is later"] = [Progress(address) for address in start]
+    await _merge_positions(log, replica, other_positions, replica.submit)
 
 
-async def recover(log: ReadableLog, replica: Replica, before: Machine) -> None:
+async def recover_position(log: ReadableLog, replica: Replica, former_state: StateMachine) -> None:
     """Merge the former state of a replica into a journal that has lost rows. See `Replica.on_loss`."""
-    if log.has_epoch(before.epoch):
-        await _merge(log, replica, {"the position in this process": progress_of(before).values()}, replica.write)
+    if log.has_epoch(former_state.epoch):
+        await _merge_positions(
+            log, replica, {"the position in this process": progress_of(former_state).values()}, replica.write
+        )
 
 
-async def _merge(
+async def _merge_positions(
     log: ReadableLog,
     replica: Replica,
-    others: Mapping[str, Collection[Progress]],
-    write: Callable[[list[Request]], Awaitable[list[Result]]],
+    other_positions: Mapping[str, Collection[Progress]],
+    write: Callable[[list[Request]], Awaitable[list[RequestResult]]],
 ) -> None:
-    while others:
+    """Move the journal forward in each partition in which another position has finished more.
+
+    The keys of `other_positions` describe the positions, for the warning. The merge is repeated if another seek came
+    first.
+    """
+    while other_positions:
         await write([])
         machine = replica.machine
         seeks = replica.machine.seeks
-        own = progress_of(machine) if log.has_epoch(machine.epoch) else {}
-        ahead = dict(own)
-        for one in [one for some in others.values() for one in some]:
-            ahead[one.first >> OFFSET_BITS] = merged(one, ahead.get(one.first >> OFFSET_BITS, one))
-        if not (moves := [one for part, one in ahead.items() if one != own.get(part)]):
+        own_progress = progress_of(machine) if log.has_epoch(machine.epoch) else {}
+        merged = dict(own_progress)
+        for progress in [progress for progresses in other_positions.values() for progress in progresses]:
+            merged[progress.first >> OFFSET_BITS] = merge_progress(
+                progress, merged.get(progress.first >> OFFSET_BITS, progress)
+            )
+        if not (
+            moves := [progress for partition, progress in merged.items() if progress != own_progress.get(partition)]
+        ):
             return
-        requests: list[Request] = [Seek([one.first for one in moves], log.epoch, seeks)]
-        for one in moves:
-            requests += await _unfinished(log, one, machine.backlog.limits.share)
+        requests: list[Request] = [Seek([progress.first for progress in moves], log.epoch, seeks)]
+        for progress in moves:
+            requests += await _scans_of_unfinished(log, progress, machine.backlog.limits.share)
         if (await write(requests))[0]:
-            offsets = offsets_in(one.first for one in moves)
-            logger.warning("%s continues at %s: offsets %s", replica.what, " and ".join(others), offsets)
+            offsets = offsets_by_partition(progress.first for progress in moves)
+            logger.warning("%s continues at %s: offsets %s", replica.what, " and ".join(other_positions), offsets)
             return
 
 
-async def _unfinished(log: ReadableLog, progress: Progress, share: int) -> Iterable[Scan]:
+async def _scans_of_unfinished(log: ReadableLog, progress: Progress, max_per_key: int) -> Iterable[Scan]:
     """Return scans that leave out the finished records. They park no key, because a refill would list those again."""
     first, digits = progress
-    end = first + len(digits.replace("1", "0", share).partition("1")[0])
+    # Just before the first unfinished message that would exceed the limit of one key.
+    end = first + len(digits.replace("1", "0", max_per_key).partition("1")[0])
     scans: list[Scan] = []
-    while (at := scans[-1].end if scans else first) < end:
-        scan = await log.rescan(at, end)
-        kept = {address: name for name, address in scan.records() if digits[address - first] == "1"}
-        scans.append(Scan(at, min(scan.end, end), packed(kept.values()), packed(kept)))
+    while (position := scans[-1].end if scans else first) < end:
+        scan = await log.rescan(position, end)
+        unfinished = {address: key_hash for key_hash, address in scan.records() if digits[address - first] == "1"}
+        scans.append(Scan(position, min(scan.end, end), pack_int64s(unfinished.values()), pack_int64s(unfinished)))
     return scans
 
 
 async def mark_forgotten(log: ReadableLog, store: JournalStore, group: str) -> None:
-    """Let a later journal of this group begin at the present end of the log."""
+    """Let a later journal of this group start at the present end of the log."""
     ends = await log.locate("latest")
-    left = Replica(await store.open_journal(log.identity + FORGOTTEN, group), f"group {group!r} of {log.name!r}")
-    await left.load()
-    await left.write([Seek(ends, log.epoch, left.machine.seeks)])
+    forgotten = Replica(
+        await store.open_journal(log.identity + FORGOTTEN_SUFFIX, group), f"group {group!r} of {log.name!r}"
+    )
+    await forgotten.load()
+    await forgotten.write([Seek(ends, log.epoch, forgotten.machine.seeks)])
 
 
-async def forget(log: ReadableLog, store: JournalStore, group: str) -> int:
+async def forget_group(log: ReadableLog, store: JournalStore, group: str) -> int:
     """Remove a group, close the log, and return the number of unfinished messages.
 
     Raises `Removed` for an unknown group, and `BrokerRefused` while a subscriber reads it.
     """
-    async with inspecting(log, store, group) as replica:
-        status = await status_of(log, replica, group)
+    async with inspect_group(log, store, group) as replica:
+        status = await group_status(log, replica, group)
         if status.consumers:
             raise BrokerRefused(f"group {group!r} still reads {log.name!r}; stop its processes first")
         await mark_forgotten(log, store, group)

@@ -1,4 +1,9 @@
-"""Counts and waiting messages of a group, without a change of its journal."""
+"""Reads the counts and the waiting messages of a shared reader's group, for commands and the dashboard.
+
+The functions combine a `Replica`, which holds the group's state as loaded from its journal, with reads of the log. They
+never write to the journal. An *address* is a record's partition and offset in one integer. A message is *tried* if it
+has left a claim unfinished. `Claim(0, 0.0)` is a placeholder for reads that claim nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ from .replica import Replica
 
 
 @asynccontextmanager
-async def inspecting(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
+async def inspect_group(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
     """Yield a loaded replica, and close the log afterwards. Raises `Removed` for an unknown group."""
     try:
         replica = Replica(await store.open_journal(log.identity, group, False), f"group {group!r} of {log.name!r}")
@@ -31,37 +36,48 @@ async def inspecting(log: ReadableLog, store: JournalStore, group: str) -> Async
         await log.close()
 
 
-def leased(replica: Replica) -> tuple[list[int], list[int], int]:
-    """Return the messages of ended leases, those that pause, and the number of claimed ones."""
+def classify_leased(replica: Replica) -> tuple[list[int], list[int], int]:
+    """Return the addresses with an expired lease, the addresses that wait for a retry, and the number of
+    claimed ones.
+    """
     now = asyncio.get_running_loop().time()
-    ended: list[int] = []
-    pausing: list[int] = []
+    expired: list[int] = []
+    retrying: list[int] = []
     for lease in replica.machine.leases.values():
-        if replica.time_of(lease.until) <= now:
-            ended += lease.addresses
+        if replica.to_loop_time(lease.until) <= now:
+            expired += lease.addresses
         elif lease.kind != "claimed":
-            pausing += lease.addresses
-    return ended, pausing, replica.machine.leased - len(ended) - len(pausing)
+            retrying += lease.addresses
+    return expired, retrying, replica.machine.leased - len(expired) - len(retrying)
 
 
-async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStatus:
+async def group_status(log: ReadableLog, replica: Replica, group: str) -> QueueStatus:
     """Count the messages of a group. Gaps in the part of the log that is not indexed count as messages."""
     ready, delayed, age = await log.pending()
     backlog = replica.machine.backlog
     survey = await log.survey(dict(backlog.scanned), replica.machine.epoch, 0)
-    ahead = [range(max(start, backlog.position(end >> OFFSET_BITS)), end) for start, end in survey.bounds]
-    ended, pausing, claimed = leased(replica)
-    waiting = backlog.waiting + sum(one.count for one in backlog.parked.values()) + len(ended) + sum(map(len, ahead))
-    age = max(age, _age_of_tried(replica), await _age_of_untried(log, replica, [one[0] for one in ahead if one]))
-    crashes, crashed = await _suspect(log, replica)
+    unindexed = [range(max(start, backlog.scan_position(end >> OFFSET_BITS)), end) for start, end in survey.bounds]
+    expired, retrying, claimed = classify_leased(replica)
+    waiting = (
+        backlog.waiting
+        + sum(parked.count for parked in backlog.parked.values())
+        + len(expired)
+        + sum(map(len, unindexed))
+    )
+    age = max(
+        age,
+        _age_of_tried(replica),
+        await _age_of_untried(log, replica, [addresses[0] for addresses in unindexed if addresses]),
+    )
+    crashes, crashed = await _worst_suspect(log, replica)
     consumers, unread = await replica.journal.attendance()
     if unread:  # processes of earlier releases only leave rows
-        unread = min(unread, asyncio.get_running_loop().time() - replica.time_of(replica.machine.now))
+        unread = min(unread, asyncio.get_running_loop().time() - replica.to_loop_time(replica.machine.now))
     return QueueStatus(
         name=log.name,
         group=group,
         waiting=waiting + ready,
-        delayed=delayed + len(pausing),
+        delayed=delayed + len(retrying),
         in_work=claimed,
         oldest=age,
         consumers=consumers,
@@ -73,77 +89,98 @@ async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStat
 
 
 def _age_of_tried(replica: Replica) -> float:
-    """Return the greatest age of the messages that wait again. Of one that has come back before the last snapshot,
-    only the first claim is known."""
+    """Return the greatest age in seconds of the messages that wait for a redelivery.
+
+    For a message that was requeued before the last snapshot, only the time of its first claim is known.
+    """
     machine = replica.machine
     now = asyncio.get_running_loop().time()
-    times = [lease.until for lease in machine.leases.values()]
+    waiting_since = [lease.until for lease in machine.leases.values()]
     for address, tried in machine.tried.items():
         if not tried.lease:
-            times.append(machine.came_back.get(address, machine.now - (machine.wall - tried.first)))
-    return max(0.0, now - replica.time_of(min(times))) if times else 0.0
+            waiting_since.append(machine.requeued_at.get(address, machine.now - (machine.wall - tried.first)))
+    return max(0.0, now - replica.to_loop_time(min(waiting_since))) if waiting_since else 0.0
 
 
-async def _age_of_untried(log: ReadableLog, replica: Replica, unread: list[int]) -> float:
-    """Return the greatest age of the other waiting messages. `unread`: the first ones that are not indexed."""
+async def _age_of_untried(log: ReadableLog, replica: Replica, first_unindexed: list[int]) -> float:
+    """Return the greatest age in seconds of the other waiting messages.
+
+    `first_unindexed` has the first address of each partition that is not indexed yet.
+    """
     machine = replica.machine
-    heads = list(unread)
+    candidates = list(first_unindexed)
     for key in machine.backlog.keys.values():
-        heads += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)
-    firsts = {address >> OFFSET_BITS: address for address in sorted(heads, reverse=True)}
-    records = await log.read(list(firsts.values()), Claim(0, 0.0), 1 << 26) if firsts else ()
-    return max([time.time() - (end_of_delay(one) or one.timestamp) for one in records if one is not None], default=0.0)
+        candidates += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)
+    oldest_by_partition = {address >> OFFSET_BITS: address for address in sorted(candidates, reverse=True)}
+    records = await log.read(list(oldest_by_partition.values()), Claim(0, 0.0), 1 << 26) if oldest_by_partition else ()
+    return max(
+        [time.time() - (end_of_delay(record) or record.timestamp) for record in records if record is not None],
+        default=0.0,
+    )
 
 
-async def _suspect(log: ReadableLog, replica: Replica) -> tuple[int, str]:
-    """Return `QueueStatus.crashes` and `crashed`."""
+async def _worst_suspect(log: ReadableLog, replica: Replica) -> tuple[int, str]:
+    """Return the most crashes of any one message, and its id, or `(0, "")` if none has more than one.
+
+    These are `QueueStatus.crashes` and `QueueStatus.crashed`. An expired lease counts as a crash.
+    """
     machine = replica.machine
     now = asyncio.get_running_loop().time()
-    most = 0
+    max_crashes = 0
     suspect = 0
     for address, tried in machine.tried.items():
-        has_expired = tried.claim and replica.time_of(machine.leases[tried.lease].until) <= now
-        if (crashes := tried.recovered % ALONE + bool(has_expired)) > most:
-            most = crashes
+        has_expired = tried.claim and replica.to_loop_time(machine.leases[tried.lease].until) <= now
+        # `% ALONE` removes the mark of a solo run.
+        if (crashes := tried.recovered % ALONE + bool(has_expired)) > max_crashes:
+            max_crashes = crashes
             suspect = address
-    if most > 1 and (record := (await log.read([suspect], Claim(0, 0.0), 1 << 26))[0]) is not None:
-        return most, record.message_id
+    if max_crashes > 1 and (record := (await log.read([suspect], Claim(0, 0.0), 1 << 26))[0]) is not None:
+        return max_crashes, record.message_id
     return 0, ""
 
 
-async def waiting_in(log: ReadableLog, replica: Replica, limit: int) -> list[SharedDelivery]:
-    """Return the first waiting messages of a group. Those that pause come last."""
+async def waiting_messages(log: ReadableLog, replica: Replica, limit: int) -> list[SharedDelivery]:
+    """Return the first waiting messages of a group. Those that wait for a retry come last."""
     machine = replica.machine
     survey = await log.survey(dict(machine.backlog.scanned), machine.epoch, limit)
-    addresses, pausing, _ = leased(replica)
+    addresses, retrying, _ = classify_leased(replica)
     addresses += [address for key in machine.backlog.keys.values() for address in key.waiting[:limit]]
     addresses += [address for scan in survey.scans for _, address in scan.records()]
-    addresses = (heapq.nsmallest(limit, addresses, key=OFFSET_MASK.__and__) + pausing)[:limit]
+    # The lowest offsets, whatever their partition.
+    addresses = (heapq.nsmallest(limit, addresses, key=OFFSET_MASK.__and__) + retrying)[:limit]
     records = await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()
-    found = [one for one in records if one is not None]
-    for one in found:
-        one.attempt = machine.tried[one.id].attempts if one.id in machine.tried else 0
-    return found
+    messages = [record for record in records if record is not None]
+    for message in messages:
+        message.attempt = machine.tried[message.id].attempts if message.id in machine.tried else 0
+    return messages
 
 
-async def retries_in(log: ReadableLog, replica: Replica, limit: int) -> list[RetryingMessage]:
-    """Return the first messages that pause. The journal has no errors."""
+async def retrying_messages(log: ReadableLog, replica: Replica, limit: int) -> list[RetryingMessage]:
+    """Return the first messages that wait for a retry. They lack their last error, which the journal does not store."""
     machine = replica.machine
     now = asyncio.get_running_loop().time()
-    pauses = {
+    retry_leases = {
         address: lease
         for lease in machine.leases.values()
-        if lease.kind != "claimed" and replica.time_of(lease.until) > now
+        if lease.kind != "claimed" and replica.to_loop_time(lease.until) > now
         for address in lease.addresses
     }
-    addresses = heapq.nsmallest(limit, pauses)
-    found = []
-    for one in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
-        lease = pauses[one.id]
-        tried = machine.tried[one.id]
-        found.append(RetryingMessage(
-            name=one.name, body=one.body, message_id=one.message_id, key=one.key, attempt=tried.attempts + 1,
-            timestamp=one.timestamp, raw_headers=one.headers, due=time.time() + replica.time_of(lease.until) - now,
-            holds_key=lease.kind == "paused" and machine.backlog.keys[tried.key].locked,
-        ))  # fmt: skip
-    return found
+    addresses = heapq.nsmallest(limit, retry_leases)
+    messages = []
+    for record in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
+        lease = retry_leases[record.id]
+        tried = machine.tried[record.id]
+        messages.append(
+            RetryingMessage(
+                name=record.name,
+                body=record.body,
+                message_id=record.message_id,
+                key=record.key,
+                attempt=tried.attempts + 1,
+                timestamp=record.timestamp,
+                raw_headers=record.headers,
+                due=time.time() + replica.to_loop_time(lease.until) - now,
+                holds_key=lease.kind == "paused" and machine.backlog.keys[tried.key].is_locked,
+            )
+        )
+    return messages

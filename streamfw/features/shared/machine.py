@@ -1,15 +1,16 @@
-"""The state of one group on one log.
+"""The replicated state machine of the shared reader: the state of one group on one log.
 
-Theory of operation
-    Every process applies the same requests in the same order, and so has the same state. The machine has no I/O and no
-    clock, and never depends on `hash` or the order of a set. Each row brings the store's time.
+Every process applies the same requests (`requests.py`) from the group's journal in the same order, and so has the same
+state. The machine has no I/O and no clock, and never depends on `hash()` or the order of a set. Each row of the journal
+brings the store's time. Times are in microseconds. A message is known by its *address*: its partition and offset in one
+integer.
 
-    An unfinished message either waits in the `Backlog` or is in one `Lease`. A lease holds the messages of a claim, or
-    messages that pause before a retry. When it ends, they wait again at their old places. A message on its first
-    delivery costs two array entries. Only one that leaves its first lease unfinished gets a `Tried`.
+An unfinished message either waits in the `Backlog` or is in one `Lease`. A lease holds the messages of a claim, or
+messages that wait for a retry. When it expires, they wait again at their old positions. A message on its first delivery
+costs two array entries. Only one that leaves its first lease unfinished gets a `DeliveryHistory`.
 
-    A late success finishes its message. If a newer ordered claim has it, it is only marked as done, so that the key
-    stays locked while that handler runs.
+A late success finishes its message. If a newer ordered claim has it, it is only marked as done, so that the key stays
+locked while that handler runs.
 """
 
 from __future__ import annotations
@@ -23,104 +24,108 @@ import msgspec
 
 from streamfw.contracts.logs import OFFSET_BITS, Scan
 
-from .backlog import Backlog, Key, Limits
-from .requests import Claim, Extend, Finish, Int64, Note, Refill, Renew, Request, Return, Row, Seek, Trim
+from .backlog import Backlog, GroupLimits, KeyState
+from .requests import Claim, Extend, Finish, Int64, JournalRow, Refill, Renew, Request, Return, Seek, SetAttempts, Trim
 
-Standing: TypeAlias = Literal["held", "expired", "finished"]
-"""A message, seen from a claim that had it."""
+ClaimStatus: TypeAlias = Literal["held", "expired", "finished"]
+"""What has become of a message, for a claim that had it. "held": the claim still has it."""
 LeaseKind: TypeAlias = Literal["claimed", "paused", "passed"]
-"""A paused message counts for its key. A passed one lets later messages go first."""
+""""paused" and "passed" messages wait for a retry.
+
+A paused one counts as leased for its key. A passed one lets later messages of its key go first.
+"""
 
 
 class Lease(msgspec.Struct, gc=False):
-    """Messages that come back at `until`, with the key of each. `began` is the store's time."""
+    """Messages that are requeued at `until`, with the key of each. `began` is the store's time at the lease's start."""
 
     addresses: array[int]
-    keys: tuple[Key, ...]
+    keys: tuple[KeyState, ...]
     until: int
     began: int
     kind: LeaseKind = "claimed"
 
 
-class Tried(msgspec.Struct, array_like=True, gc=False):
-    """The history of a message. `lease` is 0 while it waits, and `claim` is 0 unless a claim has it."""
+class DeliveryHistory(msgspec.Struct, array_like=True, gc=False):
+    """The history of a message that has left its first lease unfinished."""
 
-    key: int
-    first: int
-    claim: int
-    lease: int
+    key: int  # the hash of its key
+    first: int  # the store's time at its first claim
+    claim: int  # the claim that has it, or 0
+    lease: int  # the id of the lease that it is in, or 0 while it waits
     attempts: Int64 = 1
-    recovered: Int64 = 0
-    done: bool = False
+    recovered: Int64 = 0  # how often its claim has expired, which suggests a crash
+    done: bool = False  # a late success has finished it while a newer ordered claim has it
 
 
-class _Detached(msgspec.Struct, gc=False):
+class _DetachedMessage(msgspec.Struct, gc=False):
     """An unfinished message that is in no lease and does not wait yet. It still counts for its key."""
 
     address: int
-    key: Key
-    tried: Tried
+    key: KeyState
+    tried: DeliveryHistory
 
 
-class Grant(msgspec.Struct, gc=False):
-    """The result of a claim. `tried` has attempts, recoveries and the first time of messages that come again."""
+class ClaimResult(msgspec.Struct, gc=False):
+    """The result of a `Claim` request."""
 
     addresses: list[int]
+    # For redeliveries, by address: attempts, recoveries, and the time of the first claim.
     tried: dict[int, tuple[int, int, int]]
-    at: int
+    at: int  # the store's time at the claim
 
 
-Result: TypeAlias = Grant | list[int] | Standing | int | None
+RequestResult: TypeAlias = ClaimResult | list[int] | ClaimStatus | int | None
 
 
-class Machine:
-    """`wall` is the store's last time. `now` adds up its forward steps, so leases end even if it is set back."""
+class StateMachine:
+    """The state of one group, which changes only by `apply`."""
 
-    def __init__(self, limits: Limits | None = None) -> None:
-        self.backlog = Backlog(limits or Limits())
-        self.leases: dict[int, Lease] = {}
-        self.tried: dict[int, Tried] = {}
-        self.timers: list[tuple[int, int]] = []
-        self.epoch = ""
-        self.now = 0
-        self.wall = 0
-        self.digest = 0
-        self.leased = 0
-        self.seeks = 0
-        self.scanner = 0
-        self.scanned_at = 0
-        self.last_pause = 0  # leases that are no claims have negative numbers
-        self.returns = 0  # how often messages came back to a key that stayed locked; no part of the stored state
-        self.came_back: dict[int, int] = {}  # since when tried messages wait, for their age; no part of it either
+    def __init__(self, limits: GroupLimits | None = None) -> None:
+        self.backlog = Backlog(limits or GroupLimits())
+        self.leases: dict[int, Lease] = {}  # by lease id, which for a claim is its token
+        self.tried: dict[int, DeliveryHistory] = {}  # by address
+        self.timers: list[tuple[int, int]] = []  # a heap of (expiry, lease id), which may have stale entries
+        self.epoch = ""  # identifies the log that the addresses belong to; empty before the first seek
+        self.now = 0  # the sum of the store's forward steps in time, so leases expire even if its clock is set back
+        self.wall = 0  # the store's time in the last row
+        self.digest = 0  # a running checksum, by which replicas detect that they have diverged
+        self.leased = 0  # the number of messages in all leases
+        self.seeks = 0  # the number of applied seeks
+        self.scanner = 0  # the writer of the last scan or refill that had an effect
+        self.scanned_at = 0  # `now` at that scan or refill
+        self.last_pause = 0  # the id of the newest lease that is no claim; these ids count down from -1
+        self.locked_requeues = 0  # how often messages were requeued to a key that stayed locked; not stored
+        self.requeued_at: dict[int, int] = {}  # by address: since when a tried message waits, for its age; not stored
 
     @property
-    def ready(self) -> bool:
+    def has_claimable(self) -> bool:
         """True if a claim would get a message."""
-        return bool(self.backlog.ring) and self.leased < self.backlog.limits.leased
+        return bool(self.backlog.ready_keys) and self.leased < self.backlog.limits.leased
 
-    def next_due(self) -> int | None:
-        """Return when the next lease ends."""
+    def next_expiry(self) -> int | None:
+        """Return when the next lease expires, or None without leases. Stale timers are dropped on the way."""
         timers = self.timers
         while timers:
-            until, number = timers[0]
-            if (lease := self.leases.get(number)) is not None and lease.until == until:
+            until, lease_id = timers[0]
+            if (lease := self.leases.get(lease_id)) is not None and lease.until == until:
                 return until
             heappop(timers)
         return None
 
-    def apply(self, at: int, row: Row) -> list[Result]:
-        """Apply a row that was stored at time `at`. Return one result per request."""
-        self.now += max(0, at - self.wall)
-        self.wall = at
+    def apply(self, stored_at: int, row: JournalRow) -> list[RequestResult]:
+        """Apply a row that was stored at time `stored_at`. Return one result per request."""
+        self.now += max(0, stored_at - self.wall)
+        self.wall = stored_at
         while self.timers and self.timers[0][0] <= self.now:
-            until, number = heappop(self.timers)
-            if (lease := self.leases.get(number)) is not None and lease.until == until:
-                self._expire(number, lease)
-        results = [self._apply(request, row.writer) for request in row.requests]
+            until, lease_id = heappop(self.timers)
+            if (lease := self.leases.get(lease_id)) is not None and lease.until == until:
+                self._expire_lease(lease_id, lease)
+        results = [self._apply_request(request, row.writer) for request in row.requests]
         self.digest = (self.digest * 1_000_003 + self.backlog.waiting * 8191 + self.leased) % 4_294_967_291
         return results
 
-    def _apply(self, request: Request, writer: int) -> Result:
+    def _apply_request(self, request: Request, writer: int) -> RequestResult:
         if isinstance(request, Finish):
             return self._finish(request)
         if isinstance(request, Claim):
@@ -133,119 +138,140 @@ class Machine:
         if isinstance(request, Return):
             return self._return(request)
         if isinstance(request, Renew):
-            return self._renew(request.claim, request.lease)
+            return self._renew_lease(request.claim, request.lease)
         if isinstance(request, Extend):
             return self._extend(request)
-        if isinstance(request, Note):
-            return self._note(request)
+        if isinstance(request, SetAttempts):
+            return self._record_attempts(request)
         return self._trim(request) if isinstance(request, Trim) else self._seek(request)
 
-    def standing(self, claim: int, address: int) -> Standing:
+    def claim_status(self, claim: int, address: int) -> ClaimStatus:
         """Return what has become of a message that a claim had."""
         if (tried := self.tried.get(address)) is not None:
             return "held" if tried.claim == claim else "finished" if tried.done else "expired"
         lease = self.leases.get(claim)
         return "held" if lease is not None and address in lease.addresses else "finished"
 
-    def unfinished(self) -> set[int]:
+    def unfinished_addresses(self) -> set[int]:
         """Return the addresses of all listed and leased messages."""
         waiting = [key.waiting for key in self.backlog.keys.values()]
         return set[int]().union(*waiting, *[lease.addresses for lease in self.leases.values()])
 
-    def followable(self, claim: int, address: int, count: int) -> Key | None:
-        """Return the key of a `Held` if it has more messages, and no others are leased or have come back."""
+    def followable_key(self, claim: int, address: int, count: int) -> KeyState | None:
+        """Return the key of a claimed message if its claimer may take further messages of that key, otherwise None.
+
+        The arguments are those of a `FollowedKey`. The key must be locked and have waiting messages. Only the claimer's
+        `count` messages may be leased, and none before `address` may have been requeued.
+        """
         lease = self.leases.get(claim)
         if lease is None or address not in lease.addresses:
             return None
         key = lease.keys[lease.addresses.index(address)]
-        return key if key.locked and key.busy == count and key.waiting and key.waiting[0] > address else None
+        return key if key.is_locked and key.leased == count and key.waiting and key.waiting[0] > address else None
 
     # -- leases
 
-    def _open(self, number: int, addresses: list[int], keys: Sequence[Key], micros: int, kind: LeaseKind) -> None:
-        self.leases[number] = Lease(array("q", addresses), tuple(keys), 0, self.wall, kind)
+    def _open_lease(
+        self, lease_id: int, addresses: list[int], keys: Sequence[KeyState], duration_micros: int, kind: LeaseKind
+    ) -> None:
+        self.leases[lease_id] = Lease(array("q", addresses), tuple(keys), 0, self.wall, kind)
         self.leased += len(addresses)
-        self._renew(number, micros)
+        self._renew_lease(lease_id, duration_micros)
 
-    def _renew(self, number: int, micros: int) -> bool:
-        lease = self.leases.get(number)
+    def _renew_lease(self, lease_id: int, duration_micros: int) -> bool:
+        """Set a lease to expire after the given time. Return False if it does not exist."""
+        lease = self.leases.get(lease_id)
         if lease is None:
             return False
-        lease.until = self.now + micros
-        heappush(self.timers, (lease.until, number))
-        if len(self.timers) > 2 * len(self.leases) + 64:
+        lease.until = self.now + duration_micros
+        heappush(self.timers, (lease.until, lease_id))
+        if len(self.timers) > 2 * len(self.leases) + 64:  # too many stale timers
             self.reset_timers()
         return True
 
     def reset_timers(self) -> None:
         """Keep exactly one timer per lease."""
-        self.timers = [(lease.until, number) for number, lease in self.leases.items()]
+        self.timers = [(lease.until, lease_id) for lease_id, lease in self.leases.items()]
         heapify(self.timers)
 
-    def _cut(self, number: int, addresses: list[int]) -> tuple[list[int], Sequence[Key]]:
+    def _remove_from_lease(self, lease_id: int, addresses: list[int]) -> tuple[list[int], Sequence[KeyState]]:
         """Remove messages from a lease. Return those that it had, and their keys, for which they still count."""
-        lease = self.leases.get(number)
+        lease = self.leases.get(lease_id)
         if lease is None:
             return [], ()
         count = len(addresses)
-        keys: Sequence[Key]
+        keys: Sequence[KeyState]
+        # The fast path: messages are mostly settled in the order of their claim.
         if lease.addresses[:count].tolist() == addresses:
             keys = lease.keys[:count]
             lease.keys = lease.keys[count:]
             del lease.addresses[:count]
         elif count == 1 and addresses[0] in lease.addresses:
-            at = lease.addresses.index(addresses[0])
-            keys = lease.keys[at : at + 1]
-            lease.keys = lease.keys[:at] + lease.keys[at + 1 :]
-            del lease.addresses[at]
+            index = lease.addresses.index(addresses[0])
+            keys = lease.keys[index : index + 1]
+            lease.keys = lease.keys[:index] + lease.keys[index + 1 :]
+            del lease.addresses[index]
         else:
-            held = dict(zip(lease.addresses, lease.keys, strict=True))
-            found = {address: held.pop(address) for address in addresses if address in held}
-            addresses = list(found)
-            keys = list(found.values())
-            lease.addresses = array("q", held)
-            lease.keys = tuple(held.values())
+            remaining = dict(zip(lease.addresses, lease.keys, strict=True))
+            removed = {address: remaining.pop(address) for address in addresses if address in remaining}
+            addresses = list(removed)
+            keys = list(removed.values())
+            lease.addresses = array("q", remaining)
+            lease.keys = tuple(remaining.values())
         self.leased -= len(keys)
         if not lease.keys:
-            del self.leases[number]
-        if lease.kind == "passed":
+            del self.leases[lease_id]
+        if lease.kind == "passed":  # these did not count for their keys, but the caller expects that
             keys = [self.backlog.key(key.name) for key in keys]
             for key in keys:
-                key.busy += 1
+                key.leased += 1
         return addresses, keys
 
-    def _detach(self, number: int, addresses: list[int]) -> list[_Detached]:
-        """Like `_cut`, for messages that stay unfinished."""
-        began = self.leases[number].began if number in self.leases else 0
+    def _detach_from_lease(self, lease_id: int, addresses: list[int]) -> list[_DetachedMessage]:
+        """Like `_remove_from_lease`, for messages that stay unfinished. Each gets a history if it has none."""
+        began = self.leases[lease_id].began if lease_id in self.leases else 0
         return [
-            _Detached(address, key, self.tried.setdefault(address, Tried(key.name, began, number, number)))
-            for address, key in zip(*self._cut(number, addresses), strict=True)
+            _DetachedMessage(
+                address, key, self.tried.setdefault(address, DeliveryHistory(key.name, began, lease_id, lease_id))
+            )
+            for address, key in zip(*self._remove_from_lease(lease_id, addresses), strict=True)
         ]
 
-    def _pull(self, address: int, tried: Tried) -> Key:
-        """Like `_cut`, for a message in any lease or in the backlog."""
-        return self._cut(tried.lease, [address])[1][0] if tried.lease else self.backlog.remove(tried.key, address)
+    def _remove_from_anywhere(self, address: int, tried: DeliveryHistory) -> KeyState:
+        """Remove a message from its lease or from the backlog. Return its key, for which it counts as leased."""
+        return (
+            self._remove_from_lease(tried.lease, [address])[1][0]
+            if tried.lease
+            else self.backlog.remove(tried.key, address)
+        )
 
-    def _requeue(self, messages: list[_Detached], since: int | None = None) -> None:
-        if len(self.came_back) > 2 * len(self.tried) + 64:
-            self.came_back = {address: at for address, at in self.came_back.items() if address in self.tried}
+    def _requeue(self, messages: list[_DetachedMessage], since: int | None = None) -> None:
+        """Return detached messages to the backlog, except the done ones.
+
+        `since` is when they began to wait (default: now).
+        """
+        if len(self.requeued_at) > 2 * len(self.tried) + 64:
+            self.requeued_at = {
+                address: requeued_at for address, requeued_at in self.requeued_at.items() if address in self.tried
+            }
         for message in messages:
             address = message.address
             tried = message.tried
             tried.claim = 0
             tried.lease = 0
             if not tried.done:
-                self.backlog.put(message.key.name, address)
+                self.backlog.requeue(message.key.name, address)
             if tried.done or not (tried.attempts or tried.recovered):
                 del self.tried[address]
             else:
-                self.came_back[address] = self.now if since is None else since
+                self.requeued_at[address] = self.now if since is None else since
         keys = [message.key for message in messages]
-        self.backlog.free(keys)
-        self.returns += any(key.locked and key.busy for key in keys)
+        self.backlog.release_keys(keys)
+        self.locked_requeues += any(key.is_locked and key.leased for key in keys)
 
-    def _expire(self, number: int, lease: Lease) -> None:
-        messages = self._detach(number, lease.addresses.tolist())
+    def _expire_lease(self, lease_id: int, lease: Lease) -> None:
+        """Requeue the messages of an expired lease. If it was a claim, count a recovery for each."""
+        messages = self._detach_from_lease(lease_id, lease.addresses.tolist())
         if lease.kind == "claimed":
             for message in messages:
                 message.tried.recovered += 1
@@ -253,36 +279,37 @@ class Machine:
 
     # -- requests
 
-    def _claim(self, request: Claim) -> Grant:
-        number = request.claim
+    def _claim(self, request: Claim) -> ClaimResult:
+        """Lease waiting messages to a claim. A repeated request renews its lease, and gets the same messages."""
+        lease_id = request.claim
         history = self.tried
-        repeated = self._renew(number, request.lease)
-        if repeated:
-            addresses = self.leases[number].addresses.tolist()
+        is_repeat = self._renew_lease(lease_id, request.lease)
+        if is_repeat:
+            addresses = self.leases[lease_id].addresses.tolist()
         else:
             limit = max(0, min(request.limit, self.backlog.limits.leased - self.leased))
             if request.follows:
-                held = [key for one in request.follows if (key := self.followable(*one))]
-                addresses, keys = self.backlog.follow(held, limit, request.run)
+                locked_keys = [key for followed in request.follows if (key := self.followable_key(*followed))]
+                addresses, keys = self.backlog.take_from_locked(locked_keys, limit, request.run)
             else:
                 addresses, keys = self.backlog.take(limit, request.run, request.greedy, history)
             if not addresses:
-                return Grant([], {}, self.wall)
-            self._open(number, addresses, keys, request.lease, "claimed")
+                return ClaimResult([], {}, self.wall)
+            self._open_lease(lease_id, addresses, keys, request.lease, "claimed")
             self.digest = self.digest * 31 + sum(addresses)
-        again = {}
+        redeliveries = {}
         for address in filter(history.__contains__, addresses) if history else ():
             tried = history[address]
-            tried.claim = number
-            tried.lease = number
-            tried.attempts += not repeated
-            again[address] = (tried.attempts, tried.recovered, tried.first)
-        return Grant(addresses, again, self.leases[number].began)
+            tried.claim = lease_id
+            tried.lease = lease_id
+            tried.attempts += not is_repeat
+            redeliveries[address] = (tried.attempts, tried.recovered, tried.first)
+        return ClaimResult(addresses, redeliveries, self.leases[lease_id].began)
 
     def _finish(self, request: Finish) -> list[int]:
-        """Return the unfinished messages that the claim had lost."""
+        """Finish messages of a claim. Return the unfinished ones that the claim had lost."""
         history = self.tried
-        self.backlog.free(self._cut(request.claim, request.addresses)[1])
+        self.backlog.release_keys(self._remove_from_lease(request.claim, request.addresses)[1])
         expired = []
         for address in filter(history.__contains__, request.addresses) if history else ():
             tried = history[address]
@@ -290,45 +317,45 @@ class Machine:
                 expired.append(address)
                 if not request.late:
                     continue
-                if tried.claim and self.backlog.keys[tried.key].locked:
+                if tried.claim and self.backlog.keys[tried.key].is_locked:
                     tried.done = True
                     continue
             if tried.lease != request.claim:
-                self.backlog.free([self._pull(address, tried)])
+                self.backlog.release_keys([self._remove_from_anywhere(address, tried)])
             del history[address]
         return expired
 
     def _return(self, request: Return) -> list[int]:
-        """Return the messages that the claim did not have."""
-        wanted = request.addresses
-        if wanted is None:
-            wanted = self.leases[request.claim].addresses.tolist() if request.claim in self.leases else []
-        messages = self._detach(request.claim, wanted)
+        """Release messages of a claim, at once or after a delay. Return those that the claim did not have."""
+        addresses = request.addresses
+        if addresses is None:
+            addresses = self.leases[request.claim].addresses.tolist() if request.claim in self.leases else []
+        messages = self._detach_from_lease(request.claim, addresses)
         missing = []
-        for address in dict.fromkeys(wanted):
+        for address in dict.fromkeys(addresses):
             tried = self.tried.get(address)
             if tried is None or tried.claim != request.claim:
                 missing.append(address)
             elif tried.lease != request.claim:
-                messages.append(_Detached(address, self._pull(address, tried), tried))
+                messages.append(_DetachedMessage(address, self._remove_from_anywhere(address, tried), tried))
 
-        at_once = []
-        pausing = []
+        immediate = []
+        delayed = []
         for message in messages:
             if request.counted:
                 message.tried.recovered = 0
             else:
                 message.tried.attempts = max(0, message.tried.attempts - 1)
             if request.pause and not message.tried.done:
-                pausing.append(message)
+                delayed.append(message)
             else:
-                at_once.append(message)
-        self._requeue(at_once)
-        if pausing:
-            self._pause(pausing, request.pause, request.holds_key)
+                immediate.append(message)
+        self._requeue(immediate)
+        if delayed:
+            self._delay(delayed, request.pause, request.holds_key)
         return missing
 
-    def _pause(self, messages: list[_Detached], micros: int, holds_key: bool) -> None:
+    def _delay(self, messages: list[_DetachedMessage], duration_micros: int, holds_key: bool) -> None:
         """Keep messages in a lease of their own until their retry."""
         self.last_pause -= 1
         for message in messages:
@@ -336,57 +363,71 @@ class Machine:
             message.tried.lease = self.last_pause
         addresses = [message.address for message in messages]
         keys = [message.key for message in messages]
-        self._open(self.last_pause, addresses, keys, micros, "paused" if holds_key else "passed")
+        self._open_lease(self.last_pause, addresses, keys, duration_micros, "paused" if holds_key else "passed")
         if not holds_key:
-            self.backlog.free(keys)
+            self.backlog.release_keys(keys)
 
-    def _history(self, claim: int, address: int) -> Tried:
+    def _get_or_create_history(self, claim: int, address: int) -> DeliveryHistory:
         """Return the history of a message that is not finished for this claim."""
         if address not in self.tried:
             lease = self.leases[claim]
-            self.tried[address] = Tried(lease.keys[lease.addresses.index(address)].name, lease.began, claim, claim)
+            self.tried[address] = DeliveryHistory(
+                lease.keys[lease.addresses.index(address)].name, lease.began, claim, claim
+            )
         return self.tried[address]
 
-    def _extend(self, request: Extend) -> Standing:
+    def _extend(self, request: Extend) -> ClaimStatus:
+        """Move one message into a lease of its own, or requeue it if the requested time is 0. Return its
+        former status.
+        """
         address = request.address
-        standing = self.standing(request.claim, address)
-        if standing == "held" or (standing == "expired" and request.late):
-            tried = self._history(request.claim, address)
-            key = self._pull(address, tried)
+        status = self.claim_status(request.claim, address)
+        if status == "held" or (status == "expired" and request.late):
+            tried = self._get_or_create_history(request.claim, address)
+            key = self._remove_from_anywhere(address, tried)
             if request.lease:
                 self.last_pause -= 1
                 tried.claim = tried.claim or request.claim
                 tried.lease = self.last_pause
-                self._open(self.last_pause, [address], [key], request.lease, "claimed")
+                self._open_lease(self.last_pause, [address], [key], request.lease, "claimed")
             else:
-                self._requeue([_Detached(address, key, tried)])
-        return standing
+                self._requeue([_DetachedMessage(address, key, tried)])
+        return status
 
-    def _note(self, request: Note) -> Standing:
-        standing = self.standing(request.claim, request.address)
-        if standing == "held":
-            tried = self._history(request.claim, request.address)
+    def _record_attempts(self, request: SetAttempts) -> ClaimStatus:
+        """Set a message's attempts and recoveries if the claim still has it. Return its status."""
+        status = self.claim_status(request.claim, request.address)
+        if status == "held":
+            tried = self._get_or_create_history(request.claim, request.address)
             tried.attempts = request.attempts
             tried.recovered = request.recovered
-        return standing
+        return status
 
-    def _drop(self, partition: int, before: int) -> int:
-        gone = self.backlog.drop(partition, before)
-        for address in gone:
+    def _drop_waiting(self, partition: int, before: int) -> int:
+        """Drop the waiting messages of a partition before an address, and return their number."""
+        dropped = self.backlog.drop_listed(partition, before)
+        for address in dropped:
             self.tried.pop(address, None)
-        return len(gone) + self.backlog.skip(partition, before)
+        return len(dropped) + self.backlog.skip_parked(partition, before)
 
     def _trim(self, request: Trim) -> int:
-        """Return how many unfinished messages were dropped."""
+        """Drop the waiting messages before the new start of a partition.
+
+        Return how many unfinished ones were dropped.
+        """
         backlog = self.backlog
         partition = request.start >> OFFSET_BITS
-        unseen = max(0, request.start - backlog.scanned.get(partition, request.start))
-        lost = self._drop(partition, request.start)
-        backlog.starts[partition] = max(request.start, backlog.starts.get(partition, 0))
-        backlog.scanned[partition] = max(request.start, backlog.position(partition))
-        return lost + unseen
+        unindexed = max(0, request.start - backlog.scanned.get(partition, request.start))
+        lost = self._drop_waiting(partition, request.start)
+        backlog.log_starts[partition] = max(request.start, backlog.log_starts.get(partition, 0))
+        backlog.scanned[partition] = max(request.start, backlog.scan_position(partition))
+        return lost + unindexed
 
     def _seek(self, request: Seek) -> bool:
+        """Restart partitions at new addresses, and drop their waiting and leased messages.
+
+        Return False, without a change, if the request names an epoch and another seek has come first.
+        """
         if request.epoch and request.seeks != self.seeks:
             return False
         targets = {address >> OFFSET_BITS: address for address in request.addresses}
@@ -394,11 +435,15 @@ class Machine:
             targets = {partition: partition << OFFSET_BITS for partition in self.backlog.scanned} | targets
         self.seeks = self.seeks + 1
         self.epoch = request.epoch or self.epoch
-        for number, lease in list(self.leases.items()):
-            self.backlog.free(self._cut(number, [a for a in lease.addresses if a >> OFFSET_BITS in targets])[1])
-        self.tried = {address: one for address, one in self.tried.items() if address >> OFFSET_BITS not in targets}
+        for lease_id, lease in list(self.leases.items()):
+            self.backlog.release_keys(
+                self._remove_from_lease(
+                    lease_id, [address for address in lease.addresses if address >> OFFSET_BITS in targets]
+                )[1]
+            )
+        self.tried = {address: tried for address, tried in self.tried.items() if address >> OFFSET_BITS not in targets}
         for partition, address in targets.items():
-            self._drop(partition, (partition + 1) << OFFSET_BITS)
+            self._drop_waiting(partition, (partition + 1) << OFFSET_BITS)
             self.backlog.scanned[partition] = address
-            self.backlog.starts.pop(partition, None)
+            self.backlog.log_starts.pop(partition, None)
         return True

@@ -13,10 +13,10 @@ from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscri
 from streamfw.brokerkit.option_errors import near
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
-from streamfw.util.conversions import member_value
+from streamfw.util.conversions import enum_value
 
 
-class Named(Protocol):
+class NamedLog(Protocol):
     """A broker's source object for a log."""
 
     @property
@@ -44,9 +44,9 @@ class Shared(StoreBackedSource):
         ),
     )
 
-    def __init__(self, log: Named, *, store: str | None = None, lease: float = 30.0) -> None:
+    def __init__(self, log: NamedLog, *, store: str | None = None, lease: float = 30.0) -> None:
         self.log = log
-        self.store = member_value(store)
+        self.store = enum_value(store)
         self.lease = lease
         self._brokers: Mapping[str, Broker] = {}
         self._connection: Callable[[str], Connection] | None = None

@@ -1,4 +1,8 @@
-"""Tells the store and the log's broker that a subscriber reads, for `status` and for the guards of commands."""
+"""Reports to the store and to the log's broker that a subscriber of the shared reader is running.
+
+`streamfw status` shows these reports, and commands check them before they change a group. The broker also gets the
+group's progress in each partition. `SharedSource` owns one `PresenceReporter`.
+"""
 
 from __future__ import annotations
 
@@ -13,66 +17,75 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 
-from .handover import WINDOW, progress_of
-from .reader import Reader
+from .handover import PROGRESS_WINDOW, progress_of
+from .reader import SharedReader
 
 log = logging.getLogger("streamfw.shared")
 
-_BRIEF: Final = 20_000  # offsets of each partition in a regular report, which blocks the loop
-_LEAVING: Final = 2.0  # seconds
+_REGULAR_WINDOW: Final = 20_000  # offsets of each partition in a regular report; building it blocks the event loop
+_LEAVE_TIMEOUT_SECONDS: Final = 2.0
 
 
-class Presence:
-    """A killed process counts as present for its lease, within 3 to 30 seconds. Failures do not stop the subscriber."""
+class PresenceReporter:
+    """Repeats the report of one subscriber. Failures do not stop the subscriber.
 
-    def __init__(self, reader: Reader, lease: float, owner: Supervisor) -> None:
+    A killed process counts as present for the length of its lease, within 3 to 30 seconds.
+    """
+
+    def __init__(self, reader: SharedReader, lease_seconds: float, owner: Supervisor) -> None:
         self._reader = reader
-        self._seconds = min(max(lease, 3.0), 30.0)
+        self._valid_for = min(max(lease_seconds, 3.0), 30.0)  # seconds for which one report counts
         self._trouble = Trouble(log, f"{reader.replica.what}: showing it to `streamfw status`")
         self._tasks = owner.child()
-        self._epoch = reader.replica.machine.epoch
+        self._epoch = reader.replica.machine.epoch  # the log's epoch at the last report
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Report now, and then regularly."""
-        await self._report(self._seconds, _BRIEF)
-        if self._reader.replica.journal.poll < math.inf:
-            self._tasks.repeat("showing its presence", self._report_again)
+        await self._report(self._valid_for, _REGULAR_WINDOW)
+        if self._reader.replica.journal.poll < math.inf:  # a journal that is never polled needs no repeats
+            self._tasks.repeat("showing its presence", self._report_after_delay)
 
-    async def follow_log(self) -> None:
+    async def report_if_log_changed(self) -> None:
         """Report at once if the log is a new one, because Kafka deletes the last report with its topic."""
         if self._epoch != self._reader.replica.machine.epoch:
-            await self._report(self._seconds, _BRIEF)
+            await self._report(self._valid_for, _REGULAR_WINDOW)
 
-    async def _report_again(self) -> None:
-        await asyncio.sleep(self._seconds / 3)
-        await self._report(self._seconds, _BRIEF)
+    async def _report_after_delay(self) -> None:
+        await asyncio.sleep(self._valid_for / 3)
+        await self._report(self._valid_for, _REGULAR_WINDOW)
 
-    async def _report(self, seconds: float, window: int) -> tuple[int, int] | None:
-        """Return the row and the number of readers that were reported."""
+    async def _report(self, valid_for: float, window: int) -> tuple[int, int] | None:
+        """Report presence for `valid_for`, with the progress of up to `window` offsets in each partition.
+
+        Return the journal's last applied row and the number of readers that were reported, or None after a failure.
+        """
         reader = self._reader
         replica = self._reader.replica
         epoch = replica.machine.epoch
         try:
-            readers = await replica.journal.attend(replica.writer, seconds)
-            seen = replica.seen
+            readers = await replica.journal.attend(replica.writer, valid_for)
+            last_row = replica.last_row
             machine = replica.machine
             if reader.log.has_epoch(machine.epoch):
                 progress = partial(progress_of, machine, window)
-                await reader.log.report(reader.group, progress, machine.now, readers, self._seconds)
+                await reader.log.report(reader.group, progress, machine.now, readers, self._valid_for)
         except BrokerError as error:
             self._trouble.failed(error)
             return None
         self._trouble.worked()
         self._epoch = epoch
-        return seen, readers
+        return last_row, readers
 
     async def close(self) -> None:
-        """Leave. The last report is repeated until it is the same, because it may have replaced a newer one."""
+        """Report that this subscriber has left.
+
+        The report is repeated until it stays the same, because it may have replaced a newer one of another process.
+        """
         await self._tasks.close()
         reported = None
         with suppress(BrokerError, TimeoutError):  # the presence expires
-            async with asyncio.timeout(_LEAVING):
+            async with asyncio.timeout(_LEAVE_TIMEOUT_SECONDS):
                 for _ in range(3):
                     await self._reader.replica.submit([])
-                    if reported == (reported := await self._report(0.0, WINDOW)):
+                    if reported == (reported := await self._report(0.0, PROGRESS_WINDOW)):
                         return

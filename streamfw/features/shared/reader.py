@@ -1,4 +1,9 @@
-"""`Reader`: claims and settlements of one group on one log, for any number of concurrent callers."""
+"""`SharedReader`: claims and settlements of one group on one log, for any number of concurrent callers.
+
+Subscribers (`source.py`) and the SQS server use it. Each call becomes requests to the group's journal, which a
+`Replica` writes and applies to its state machine. A `Scanner` indexes the log's new records into the same journal. The
+reader then reads the claimed records from the log. An *address* is a record's partition and offset in one integer.
+"""
 
 from __future__ import annotations
 
@@ -15,60 +20,64 @@ from streamfw.contracts.logs import OFFSET_BITS, ReadableLog, SharedDelivery, Un
 from streamfw.contracts.store.journals import Journal, JournalStore
 from streamfw.contracts.supervisor import Supervisor
 
-from .handover import recover, take_over
-from .inspection import status_of
-from .machine import Grant, Standing
+from .handover import recover_position, take_over_positions
+from .inspection import group_status
+from .machine import ClaimResult, ClaimStatus
 from .replica import Receiver, Replica
-from .requests import Claim, Extend, Finish, Held, Request, Return, Seek
-from .returned import Returned
-from .scanner import REST, Scanner
+from .requests import Claim, Extend, Finish, FollowedKey, Request, Return, Seek
+from .returned import RequeuedMessages
+from .scanner import UNREADABLE_RETRY_SECONDS, Scanner
 
 Receipt: TypeAlias = tuple[int, int]
-"""See `SharedDelivery.receipt`."""
-Mover: TypeAlias = Callable[[Sequence[SharedDelivery]], Awaitable[object]]
+"""The token of a claim and the address of a message; see `SharedDelivery.receipt`."""
+MoveExhausted: TypeAlias = Callable[[Sequence[SharedDelivery]], Awaitable[object]]
 
 
-def micros(seconds: float) -> int:
-    """Convert to the journal's unit. It rounds down, so that pauses end on time under a virtual clock."""
+def to_micros(seconds: float) -> int:
+    """Convert seconds to microseconds, the journal's unit.
+
+    It rounds down, so that delays end on time under a virtual clock.
+    """
     return max(0, int(seconds * 1e6) - 2)
 
 
-def by_claim(receipts: Iterable[Receipt]) -> dict[int, list[int]]:
+def group_by_claim(receipts: Iterable[Receipt]) -> dict[int, list[int]]:
     """Group addresses by their claims."""
-    found: dict[int, list[int]] = {}
+    addresses_by_claim: dict[int, list[int]] = {}
     for claim, address in receipts:
-        found.setdefault(claim, []).append(address)
-    return found
+        addresses_by_claim.setdefault(claim, []).append(address)
+    return addresses_by_claim
 
 
 def position_mistake(to: object) -> str:
     """Return why something is not a `Position`, or an empty string."""
     if isinstance(to, datetime):
         return "" if to.tzinfo else "a time without a time zone means another moment on each machine"
-    offsets = isinstance(to, Mapping) and all(type(n) is int and n >= 0 for pair in to.items() for n in pair)
-    valid = offsets or to in ("earliest", "latest")
-    return "" if valid else "'earliest', 'latest', a datetime or offsets by partition are needed"
+    is_offsets = isinstance(to, Mapping) and all(type(n) is int and n >= 0 for pair in to.items() for n in pair)
+    is_valid = is_offsets or to in ("earliest", "latest")
+    return "" if is_valid else "'earliest', 'latest', a datetime or offsets by partition are needed"
 
 
-class Reader:
-    """Created by `open`. Changes are durable when a method returns, and concurrent calls share one statement.
+class SharedReader:
+    """One process's reader of a group. Create it with `open`. Changes are durable when a method returns, and concurrent
+    calls share one statement.
 
-    Methods raise `BrokerError`, which is `Removed` if the log or the group was deleted. After a transient one, they
-    can be called again. Times are seconds.
+    Methods raise `BrokerError`, which is `Removed` if the log or the group was deleted. After a transient one, they can
+    be called again. Times are seconds.
     """
 
     def __init__(self, log: ReadableLog, journal: Journal, group: str) -> None:
         self.log = log
         self.group = group
-        what = f"group {group!r} of {log.name!r}"
-        self.replica = Replica(journal, what)
+        description = f"group {group!r} of {log.name!r}"
+        self.replica = Replica(journal, description)
         self.replica.on_reset.append(log.forget)
         if log.outlives_store:
-            self.replica.on_loss = partial(recover, log, self.replica)
-        log.cache_for(lambda: self.replica.machine.unfinished())
+            self.replica.on_loss = partial(recover_position, log, self.replica)
+        log.cache_for(lambda: self.replica.machine.unfinished_addresses())
         log.check_terms(lambda: self.replica.machine.backlog.current_terms())
-        self.scanner = Scanner(log, self.replica, what)
-        self._label = only_for(log.name, group)
+        self.scanner = Scanner(log, self.replica, description)
+        self._reader_label = only_for(log.name, group)
         self._loop = asyncio.get_running_loop()
         self._stopped = False
 
@@ -91,16 +100,19 @@ class Reader:
         store: JournalStore | None = None,
         owner: Supervisor | None = None,
     ) -> Self:
-        """Like `open`, for the group of this journal. Without a `store`, the group has no other positions."""
+        """Like `open`, for the group of this journal.
+
+        Without a `store`, the group takes over no positions from elsewhere.
+        """
         reader = None
         tasks = Supervisor(owner)
         try:
             reader = cls(log, journal, group)
             reader.replica.start(tasks)
             if store is not None:
-                await take_over(log, reader.replica, store, group)
+                await take_over_positions(log, reader.replica, store, group)
             reader.scanner.start(tasks)
-            await reader.scanner.look()
+            await reader.scanner.poll_now()
         except BaseException:
             await (reader or log).close()
             raise
@@ -116,91 +128,105 @@ class Reader:
         greedy: bool = False,
         returned: bool = False,
         claim: int | None = None,
-        follows: Sequence[Held] = (),
+        follows: Sequence[FollowedKey] = (),
         attempts: int | None = None,
-        move: Mover | None = None,
+        move: MoveExhausted | None = None,
         max_bytes: int = 64 * 1024 * 1024,
     ) -> list[SharedDelivery]:
-        """Claim up to `limit` messages for `lease`, and wait at most `wait` for one. Without a wait, the result is
-        empty only after a new look at the log. A cancelled call releases what it has claimed.
+        """Claim up to `limit` messages for `lease` seconds, and wait at most `wait` seconds for one.
 
-        - `run`: if not 0, keys are ordered, and each gives at most so many messages. `greedy`: one key after another.
-        - `returned`: also take messages that have come back while later ones of their key are leased.
+        Without a wait, the result is empty only after a new scan of the log. A cancelled call releases what it has
+        claimed.
+
+        - `run`: if not 0, keys are ordered, and each gives at most this many messages.
+        - `greedy`: take all that one key can give before going to the next.
+        - `returned`: also take messages that were requeued while later ones of their key are leased.
         - `claim`: a number from 1 to 2**63 - 1. While its lease lasts, a repeat gets the same messages.
-        - `follows`: take only further messages of these keys, which the caller holds.
+        - `follows`: take only further messages of these keys, which the caller has locked.
         - `attempts`: messages that were claimed so often are passed to `move` instead, if there is one, and finished.
-          If `move` raises, they stay leased and hold their keys, and the error is raised.
+          If `move` raises, they stay leased and keep their keys locked, and the error is raised.
         """
         deadline = self._loop.time() + wait
         while not self._stopped:
-            reserved = min(limit, len(self._returned.addresses())) if returned else 0
-            request = Claim(claim or rows.new_token(), limit - reserved, micros(lease), run, greedy, list(follows))
+            reserved = min(limit, len(self._requeued.addresses())) if returned else 0
+            request = Claim(claim or rows.new_token(), limit - reserved, to_micros(lease), run, greedy, list(follows))
             receiver = Receiver(request, claim is not None or bool(follows))
             grant = None
-            receiver.sent = self._loop.time()
+            receiver.sent_at = self._loop.time()
             try:
-                grant = await self._granted(receiver, 0.0 if reserved else deadline)
+                grant = await self._wait_for_grant(receiver, 0.0 if reserved else deadline)
                 if returned:
-                    grant = await self._returned.add_to(grant, request, limit)
+                    grant = await self._requeued.fill_grant(grant, request, limit)
                     if grant is None and (reserved or self._loop.time() < deadline):  # another receiver was faster
                         continue
                 if grant is None:
                     break
-                found = await self._read(grant, rows.Claim(request.claim, receiver.sent + lease), max_bytes)
+                deliveries = await self._read_claimed(
+                    grant, rows.Claim(request.claim, receiver.sent_at + lease), max_bytes
+                )
             except BaseException:
                 receiver.granted.cancel()
-                self.replica.leave(receiver)
+                self.replica.dismiss(receiver)
                 if not receiver.granted.cancelled() and not receiver.granted.exception():
                     self.replica.post([Return(request.claim, grant.addresses if returned and grant else None)])
                 raise
             if attempts is not None and grant.tried:
-                found = await self._without_exhausted(found, attempts, move)
-            if found:
-                return found
+                deliveries = await self._without_exhausted(deliveries, attempts, move)
+            if deliveries:
+                return deliveries
         return []
 
     @cached_property
-    def _returned(self) -> Returned:
-        return Returned(self.replica)
+    def _requeued(self) -> RequeuedMessages:
+        return RequeuedMessages(self.replica)
 
-    async def _granted(self, receiver: Receiver, deadline: float) -> Grant | None:
+    async def _wait_for_grant(self, receiver: Receiver, deadline: float) -> ClaimResult | None:
+        """Return the result of a receiver's claim, or None if there is no message by `deadline` or the reader stops."""
         replica = self.replica
         scanner = self.scanner
         if receiver.claim.follows:
-            replica.enter(receiver)
-            replica.hurry(receiver)
+            replica.add_receiver(receiver)
+            replica.dismiss_after_claim(receiver)
             return await receiver.granted
-        waits = deadline > self._loop.time()
+        may_wait = deadline > self._loop.time()
         # A caller with a deadline expects all that was published before its call, and not only the indexed part.
-        few = replica.machine.backlog.waiting < receiver.claim.limit
-        if looked := deadline < math.inf and (few if replica.promising else not waits):
-            await self._look_for_work()
+        has_too_few = replica.machine.backlog.waiting < receiver.claim.limit
+        if has_scanned := deadline < math.inf and (has_too_few if replica.seems_claimable else not may_wait):
+            await self._scan_until_claimable()
         while not self._stopped:
-            replica.enter(receiver)
-            scanner.used()
-            timer = self._loop.call_at(deadline, replica.hurry, receiver) if waits and deadline < math.inf else None
-            if not waits:
-                replica.hurry(receiver)
+            replica.add_receiver(receiver)
+            scanner.record_receiver()
+            timer = (
+                self._loop.call_at(deadline, replica.dismiss_after_claim, receiver)
+                if may_wait and deadline < math.inf
+                else None
+            )
+            if not may_wait:
+                replica.dismiss_after_claim(receiver)
             try:
                 grant = await receiver.granted
             finally:
                 if timer is not None:
                     timer.cancel()
-            if grant or waits or looked:
+            if grant or may_wait or has_scanned:
                 return grant
             receiver.granted = self._loop.create_future()
-            looked = True
-            await self._look_for_work()
+            has_scanned = True
+            await self._scan_until_claimable()
         return None
 
-    async def _look_for_work(self) -> None:
+    async def _scan_until_claimable(self) -> None:
         """Scan until there is something to claim. The bound is for a flood that is as fast as the scan."""
         for _ in range(100):
-            await self.scanner.look()
-            if self.replica.promising or self.replica.machine.backlog.full or not self.scanner.unscanned:
+            await self.scanner.poll_now()
+            if self.replica.seems_claimable or self.replica.machine.backlog.is_full or not self.scanner.unscanned:
                 return
 
-    async def _read(self, grant: Grant, claim: rows.Claim, max_bytes: int) -> list[SharedDelivery]:
+    async def _read_claimed(self, grant: ClaimResult, claim: rows.Claim, max_bytes: int) -> list[SharedDelivery]:
+        """Read the records of a claim from the log.
+
+        Messages beyond `max_bytes` are released, and so are all of them if a seek has happened meanwhile.
+        """
         machine = self.replica.machine
         addresses = grant.addresses
         seeks = machine.seeks
@@ -215,128 +241,138 @@ class Reader:
             return []
         if len(records) < len(addresses):
             self.replica.post([Return(claim.token, addresses[len(records) :])])
-        found = [one for one in records if one is not None and (not one.may_ask or is_for(one, self.group))]
-        if len(found) < len(records):
-            self._finish_skipped(claim.token, addresses[: len(records)], found)
-            self.scanner.lost(sum(one is None for one in records))
-        self._add_history(found, grant)
-        return found
+        deliveries = [
+            record for record in records if record is not None and (not record.may_ask or is_for(record, self.group))
+        ]
+        if len(deliveries) < len(records):
+            self._finish_skipped(claim.token, addresses[: len(records)], deliveries)
+            self.scanner.record_dropped(sum(record is None for record in records))
+        self._add_history(deliveries, grant)
+        return deliveries
 
     def _postpone_partition(self, claim: int, addresses: list[int], partition: int) -> list[int]:
-        """Give the messages of an unreadable partition back with a pause, and return the other addresses."""
-        stuck = [address for address in addresses if address >> OFFSET_BITS == partition]
-        self.replica.post([Return(claim, stuck, micros(REST))])
+        """Release the messages of an unreadable partition with a delay, and return the other addresses."""
+        unreadable = [address for address in addresses if address >> OFFSET_BITS == partition]
+        self.replica.post([Return(claim, unreadable, to_micros(UNREADABLE_RETRY_SECONDS))])
         return [address for address in addresses if address >> OFFSET_BITS != partition]
 
-    def _finish_skipped(self, claim: int, addresses: list[int], found: Sequence[SharedDelivery]) -> None:
+    def _finish_skipped(self, claim: int, addresses: list[int], deliveries: Sequence[SharedDelivery]) -> None:
         """Finish the messages that the log has dropped, or that are meant for another group."""
-        kept = {delivery.id for delivery in found}
+        kept = {delivery.id for delivery in deliveries}
         self.replica.post([Finish(claim, [address for address in addresses if address not in kept])])
 
-    def _add_history(self, found: Sequence[SharedDelivery], grant: Grant) -> None:
-        """Tell each delivery its reader, its earlier attempts and the time of its first claim."""
-        label = self._label
-        at = grant.at / 1e6
+    def _add_history(self, deliveries: Sequence[SharedDelivery], grant: ClaimResult) -> None:
+        """Set each delivery's reader, its earlier attempts and the time of its first claim."""
+        label = self._reader_label
+        claimed_at = grant.at / 1e6
         tried = grant.tried
-        for one in found:
-            one.reader = label
-            one.first_claimed = at
-            if tried and one.id in tried:
-                one.attempt, one.recovered, first = tried[one.id]
-                one.first_claimed = first / 1e6
+        for delivery in deliveries:
+            delivery.reader = label
+            delivery.first_claimed = claimed_at
+            if tried and delivery.id in tried:
+                delivery.attempt, delivery.recovered, first = tried[delivery.id]
+                delivery.first_claimed = first / 1e6
 
     async def _without_exhausted(
-        self, found: list[SharedDelivery], attempts: int, move: Mover | None
+        self, deliveries: list[SharedDelivery], attempts: int, move: MoveExhausted | None
     ) -> list[SharedDelivery]:
-        rest = [one for one in found if one.attempt <= attempts]
-        if exhausted := [one for one in found if one.attempt > attempts]:
+        """Finish the deliveries that have exceeded `attempts`, after passing them to `move`. Return the others."""
+        remaining = [delivery for delivery in deliveries if delivery.attempt <= attempts]
+        if exhausted := [delivery for delivery in deliveries if delivery.attempt > attempts]:
             try:
                 if move is not None:
                     await move(exhausted)
-                await self.finish([one.receipt for one in exhausted])
+                await self.finish([delivery.receipt for delivery in exhausted])
             except BaseException:
-                self.release([one.receipt for one in rest])
+                self.release([delivery.receipt for delivery in remaining])
                 raise
-        return rest
+        return remaining
 
     async def finish(self, receipts: Sequence[Receipt], *, late: bool = True) -> set[Receipt]:
-        """End messages. Return the receipts that had expired; without `late`, their messages stay. A message that is
-        already finished is no error."""
-        claims = by_claim(receipts)
-        results = await self.replica.submit([Finish(claim, some, late) for claim, some in claims.items()])
-        expired = zip(claims, cast("list[list[int]]", results), strict=True)
-        return {(claim, address) for claim, some in expired for address in some}
+        """Finish messages, and return the receipts that had expired. Without `late`, the messages of those stay.
 
-    async def extend(self, changes: Sequence[tuple[Receipt, float]], *, late: bool = False) -> list[Standing]:
-        """Let the lease of each message end so long from now. With 0 it is available at once, and its attempt counts.
-        Return the standing of each before. An expired one is changed only with `late`."""
-        requests: list[Request] = [Extend(*receipt, micros(seconds), late) for receipt, seconds in changes]
-        return cast("list[Standing]", await self.replica.submit(requests))
+        A message that is already finished is no error.
+        """
+        claims = group_by_claim(receipts)
+        results = await self.replica.submit([Finish(claim, addresses, late) for claim, addresses in claims.items()])
+        expired = zip(claims, cast("list[list[int]]", results), strict=True)
+        return {(claim, address) for claim, addresses in expired for address in addresses}
+
+    async def extend(self, changes: Sequence[tuple[Receipt, float]], *, late: bool = False) -> list[ClaimStatus]:
+        """Let the lease of each message expire after the given seconds, and return each one's former status.
+
+        With 0, a message is available at once, and its attempt counts. An expired one is changed only with `late`.
+        """
+        requests: list[Request] = [Extend(*receipt, to_micros(seconds), late) for receipt, seconds in changes]
+        return cast("list[ClaimStatus]", await self.replica.submit(requests))
 
     def release(self, receipts: Iterable[Receipt]) -> None:
-        """Give messages back without counting their attempts. This is written before all later calls."""
-        if claims := by_claim(receipts):
-            self.replica.post([Return(claim, some) for claim, some in claims.items()])
+        """Release messages without counting their attempts. This is written before all later calls."""
+        if claims := group_by_claim(receipts):
+            self.replica.post([Return(claim, addresses) for claim, addresses in claims.items()])
 
     async def seek(self, to: Position) -> None:
         """Move the whole group, and forget its claims and attempts there. Raises `ValueError` for a wrong position."""
         if mistake := position_mistake(to):
             raise ValueError(f"seek to {to!r}: {mistake}")
         await self.replica.submit([Seek(await self.log.locate(to))])
-        self.scanner.grown()
+        self.scanner.schedule_poll()
 
     async def status(self) -> QueueStatus:
         """Return the current counts of the group."""
         await self.replica.submit([])
-        return await status_of(self.log, self.replica, self.group)
+        return await group_status(self.log, self.replica, self.group)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`: the next indexed message, an ended lease, and records that nobody has indexed.
-        It asks the log itself, because the scanner or the exchange with the journal may be what hangs."""
-        before = self.replica.machine
-        survey = await self.log.survey(dict(before.backlog.scanned), before.epoch, 0)
+        """Return markers of the work that is due; see `Source.due_messages`.
+
+        They stand for the next indexed message, an expired lease, and records that no process has indexed. This queries
+        the log itself, because the scanner or the exchange with the journal may be what hangs.
+        """
+        state_before = self.replica.machine
+        survey = await self.log.survey(dict(state_before.backlog.scanned), state_before.epoch, 0)
         replica = self.replica
         machine = replica.machine
         backlog = replica.machine.backlog
         if survey.paused or survey.problem or self.limit_reached:
             return ()
-        if machine.ready:
-            key = backlog.ring[0]
+        if machine.has_claimable:
+            key = backlog.ready_keys[0]
             return [("indexed", tuple(key.waiting[:1]), machine.leased)]
-        marks: list[Hashable] = []
-        if (until := machine.next_due()) is not None and replica.time_of(until) <= self._loop.time():
-            marks.append(("lease", until))
+        markers: list[Hashable] = []
+        if (until := machine.next_expiry()) is not None and replica.to_loop_time(until) <= self._loop.time():
+            markers.append(("lease", until))
         for start, end in survey.bounds:
-            if (first := max(start, backlog.position(end >> OFFSET_BITS))) < end:
-                marks.append(("log", first))
-        return marks
+            if (first := max(start, backlog.scan_position(end >> OFFSET_BITS))) < end:
+                markers.append(("log", first))
+        return markers
 
     @property
     def has_work(self) -> bool:
-        """True if it exchanges or scans, or if a message can be claimed."""
-        return self.replica.busy or self.scanner.busy or self.replica.promising
+        """Whether an exchange with the journal or a scan is running, or a message can be claimed."""
+        return self.replica.busy or self.scanner.busy or self.replica.seems_claimable
 
     @property
     def limit_reached(self) -> str:
-        """The name of a field of `Limits` that holds back claims or scans now, or an empty string."""
+        """The name of a field of `GroupLimits` that holds back claims or scans now, or an empty string."""
         machine = self.replica.machine
         backlog = machine.backlog
         limits = machine.backlog.limits
         if machine.leased >= limits.leased:
             return "leased"
-        if machine.leased >= limits.leased_per_key and backlog.waiting and not backlog.ring:
+        if machine.leased >= limits.leased_per_key and backlog.waiting and not backlog.ready_keys:
             return "leased_per_key"
-        return "" if not backlog.full else "keys" if len(backlog.keys) >= limits.keys else "waiting"
+        return "" if not backlog.is_full else "keys" if len(backlog.keys) >= limits.keys else "waiting"
 
     def stop(self) -> None:
-        """End all waiting and later receives."""
+        """Make all waiting and later calls of `receive` return empty."""
         self._stopped = True
         self.interrupt()
 
     def interrupt(self) -> None:
-        """End the waiting receives."""
+        """Make the waiting calls of `receive` return."""
         for receiver in list(self.replica.receivers):
-            self.replica.leave(receiver)
+            self.replica.dismiss(receiver)
 
     async def close(self) -> None:
         """Stop, and free everything. Claimed messages stay leased."""

@@ -1,11 +1,15 @@
-"""One process's copy of a group's state, and its exchange with the journal.
+"""One process's copy of a shared group's state, and its exchange with the group's journal.
 
-Theory of operation
-    One task writes all waiting requests as one row, and applies the rows that come back. A waiting receiver adds its
-    claim to any row, and causes a row of its own only if the state promises a message. So an idle process only reads.
+The journal is an append-only list of rows in a store. Each row has requests (`requests.py`), and every replica applies
+all rows to its state machine. An *exchange* appends at most one row and fetches the rows that this replica has not
+seen.
 
-    A row may be stored although its answer is lost. Requests name their claim, so a repeat does no harm, and the claims
-    of such a row are returned with the next one.
+One task writes all waiting requests as one row, and applies the rows that come back. A *receiver* is a caller that
+waits for messages. It adds its claim to any row, and causes a row of its own only if the state suggests that a message
+is claimable. So an idle process only reads.
+
+A row may be stored although its reply is lost. Requests name their claim, so a repeat does no harm, and the claims of
+such a row are released with the next one.
 
 If the copies of the processes ever differ, they load the state again, and health fails for a minute.
 """
@@ -30,102 +34,104 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnav
 from streamfw.util.cancellation import ended
 
 from . import snapshots
-from .machine import Grant, Machine, Result
-from .requests import Claim, Extend, Refill, Request, Return, Row, Seek, decode_row, encode_row, validate
+from .machine import ClaimResult, RequestResult, StateMachine
+from .requests import Claim, Extend, JournalRow, Refill, Request, Return, Seek, decode_row, encode_row, validate
 
 log = logging.getLogger("streamfw.shared")
 
-SNAPSHOT_AFTER = 1 << 20  # bytes of the journal, unless the state is larger
-_ROW: Final = 200  # bytes that a row counts beside its data
-_CLAIMS: Final = 64  # per row
-_SLICE: Final = 100  # rows that are loaded in one turn of the loop
-_DIGESTS: Final = 1024  # rows for which the digest is remembered
-_UNWELL: Final = 60.0  # seconds of failing health after replicas have disagreed
+SNAPSHOT_AFTER_BYTES = 1 << 20  # bytes of the journal, unless the state is larger
+_ROW_OVERHEAD_BYTES: Final = 200  # counted for each row beside its data
+_MAX_CLAIMS_PER_ROW: Final = 64
+_LOAD_BATCH_ROWS: Final = 100  # rows that are loaded in one iteration of the event loop
+_REMEMBERED_DIGESTS: Final = 1024  # rows for which the digest is remembered
+_UNHEALTHY_SECONDS: Final = 60.0  # health fails this long after replicas have disagreed
 
 
 def _describes_log(request: Request) -> bool:
+    """Return whether a request states facts about the log's records, which a reload may have made stale."""
     return isinstance(request, Scan | Refill) or (isinstance(request, Seek) and bool(request.epoch))
 
 
-class _Call(msgspec.Struct):
-    """Requests for the next row. Posted ones have no `answer`, because no caller waits for them."""
+class _PendingCall(msgspec.Struct):
+    """Requests for the next row. Posted ones have no `reply`, because no caller waits for them."""
 
     requests: list[Request]
-    answer: asyncio.Future[list[Result]] | None = None
+    reply: asyncio.Future[list[RequestResult]] | None = None
 
 
 class Receiver:
-    """A caller that waits for messages. `sent` is the loop's time before its claim was written."""
+    """A caller that waits for messages. `sent_at` is the loop's time before its claim was written."""
 
-    __slots__ = ("claim", "granted", "impatient", "repeats", "sent", "under_way")
+    __slots__ = ("claim", "granted", "is_being_written", "is_leaving", "must_write", "sent_at")
 
-    def __init__(self, claim: Claim, repeats: bool) -> None:
+    def __init__(self, claim: Claim, must_write: bool) -> None:
         self.claim = claim
-        self.repeats = repeats
-        self.granted: asyncio.Future[Grant | None] = asyncio.get_running_loop().create_future()
-        self.impatient = False
-        self.under_way = False
-        self.sent = 0.0
+        self.must_write = must_write  # write its claim once, even if no message seems claimable
+        # Its result, or None if it got no message.
+        self.granted: asyncio.Future[ClaimResult | None] = asyncio.get_running_loop().create_future()
+        self.is_leaving = False  # its wait ends after the next row, even without a message
+        self.is_being_written = False
+        self.sent_at = 0.0
 
 
 class Replica:
-    """`on_change` is called after each exchange, and `on_reset` after a seek or a reload. `on_loss` gets the former
-    state if the store has lost rows, and may `write` before any claim does."""
+    """A group's state machine in this process, with the task that writes requests to the journal and applies rows."""
 
-    def __init__(self, journal: Journal, what: str) -> None:
+    def __init__(self, journal: Journal, description: str) -> None:
         self.journal = journal
-        self.what = what
-        self.machine = Machine()
-        self.writer = secrets.randbits(32) | 1
-        self.seen = 0
-        self._stamp = 0
-        self._weight = 0
-        self.receivers: dict[Receiver, None] = {}
-        self.paused = False
-        self.busy = False
-        self.on_change: list[Callable[[], None]] = []
-        self.on_reset: list[Callable[[], None]] = []
-        self.on_loss: Callable[[Machine], Awaitable[None]] | None = None
-        self._written: tuple[int, int] | None = None  # the last row that is known to be durable, and its time
+        self.what = description  # names the group and the log, for messages
+        self.machine = StateMachine()  # replaced at each reload
+        self.writer = secrets.randbits(32) | 1  # this replica's id in the rows that it writes; never 0
+        self.last_row = 0  # the number of the last applied row
+        self._last_row_time = 0  # the store's time of that row
+        self._bytes_since_snapshot = 0  # the size of the journal's rows since the last snapshot
+        self.receivers: dict[Receiver, None] = {}  # the waiting ones, as an ordered set
+        self.paused = False  # no claims are written
+        self.busy = False  # an exchange is running
+        self.on_change: list[Callable[[], None]] = []  # called after each exchange
+        self.on_reset: list[Callable[[], None]] = []  # called after a seek or a reload
+        # Gets the former state if the store has lost rows, and may `write` before any claim does.
+        self.on_loss: Callable[[StateMachine], Awaitable[None]] | None = None
+        self._last_written: tuple[int, int] | None = None  # the last row that is known to be durable, and its time
         self._loop = asyncio.get_running_loop()
-        self._calls: list[_Call] = []
-        self._digests: dict[int, int] = {}
-        self._signal = Signal()
-        self._clock = (0.0, 0)  # the same moment for the loop and for the machine
-        self._disagreed = -math.inf
-        self._stale = False
-        self._loaded = False
-        self._closed = False
-        self._was_ready = False
-        self._task: asyncio.Task[None] | None = None
+        self._pending_calls: list[_PendingCall] = []  # the requests for the next row
+        self._digests: dict[int, int] = {}  # by row number: the machine's digest after that row
+        self._signal = Signal()  # wakes the task
+        self._clock_anchor = (0.0, 0)  # the same moment for the loop and for the machine
+        self._disagreed_at = -math.inf  # the loop's time when replicas last disagreed
+        self._is_stale = False  # the journal has announced rows that are not fetched yet
+        self._is_loaded = False  # False if the state must be loaded before the next exchange
+        self._closed = False  # requests are refused
+        self._had_claimable = False  # whether a message was claimable before the last applied row
+        self._task: asyncio.Task[None] | None = None  # runs `_step`; None for a replica that is only loaded
 
     def start(self, tasks: Supervisor) -> None:
-        """Begin to serve requests."""
-        self.journal.watch(self._notified)
+        """Start the task that writes requests and applies rows."""
+        self.journal.watch(self._on_journal_changed)
         self._task = tasks.repeat(f"keeping the journal of {self.what}", self._step)
 
-    def _notified(self) -> None:
-        self._stale = True
+    def _on_journal_changed(self) -> None:
+        self._is_stale = True
         if self.receivers:
             self._signal.set()
 
-    def time_of(self, moment: int) -> float:
+    def to_loop_time(self, moment: int) -> float:
         """Convert a time of the machine to the loop's clock."""
-        return self._clock[0] + (moment - self._clock[1]) / 1e6
+        return self._clock_anchor[0] + (moment - self._clock_anchor[1]) / 1e6
 
     @property
-    def promising(self) -> bool:
+    def seems_claimable(self) -> bool:
         """True if a claim would probably get a message."""
-        return not self.paused and (self.machine.ready or self._until_due() <= 0)
+        return not self.paused and (self.machine.has_claimable or self._seconds_until_expiry() <= 0)
 
-    def _until_due(self) -> float:
-        due = self.machine.next_due()
-        return math.inf if due is None else self.time_of(due) - self._loop.time()
+    def _seconds_until_expiry(self) -> float:
+        expiry = self.machine.next_expiry()
+        return math.inf if expiry is None else self.to_loop_time(expiry) - self._loop.time()
 
     @property
     def problem(self) -> str:
         """A reason to fail health, or an empty string."""
-        return "replicas of its state disagreed" if self._loop.time() < self._disagreed + _UNWELL else ""
+        return "replicas of its state disagreed" if self._loop.time() < self._disagreed_at + _UNHEALTHY_SECONDS else ""
 
     # -- callers
 
@@ -134,41 +140,45 @@ class Replica:
         if self._closed:
             raise BrokerClosed(f"{self.what}: its reader was closed")
 
-    async def submit(self, requests: list[Request]) -> list[Result]:
+    async def submit(self, requests: list[Request]) -> list[RequestResult]:
         """Return the results when the requests are durable. Without requests, only catch up with the journal."""
         self.check_open()
         validate(requests)
-        answer: asyncio.Future[list[Result]] = self._loop.create_future()
-        self._calls.append(_Call(requests, answer))
+        reply: asyncio.Future[list[RequestResult]] = self._loop.create_future()
+        self._pending_calls.append(_PendingCall(requests, reply))
         self._signal.set()
-        return await answer
+        return await reply
 
     def post(self, requests: list[Request]) -> None:
-        """Write requests before all later ones, and repeat that until it works."""
+        """Queue requests without waiting for them.
+
+        They are written before all later ones, and retried until that works.
+        """
         validate(requests)
-        self._calls.append(_Call(requests))
+        self._pending_calls.append(_PendingCall(requests))
         self._signal.set()
 
-    def enter(self, receiver: Receiver) -> None:
+    def add_receiver(self, receiver: Receiver) -> None:
         """Let a receiver wait for its grant."""
         self.check_open()
         validate([receiver.claim])
         self.receivers[receiver] = None
         self._signal.set()
 
-    def leave(self, receiver: Receiver) -> None:
-        """End the wait of a receiver, after its claim if that is being written."""
-        receiver.impatient = True
-        if not receiver.under_way:
-            self._grant(receiver, None)
+    def dismiss(self, receiver: Receiver) -> None:
+        """Stop the wait of a receiver, after its claim if that is being written."""
+        receiver.is_leaving = True
+        if not receiver.is_being_written:
+            self._resolve_receiver(receiver, None)
 
-    def hurry(self, receiver: Receiver) -> None:
-        """Like `leave`, after one more claim if that is promising."""
-        receiver.impatient = True
-        if not (self.promising or receiver.repeats):
-            self.leave(receiver)
+    def dismiss_after_claim(self, receiver: Receiver) -> None:
+        """Like `dismiss`, but first try its claim once more if that would probably get a message."""
+        receiver.is_leaving = True
+        if not (self.seems_claimable or receiver.must_write):
+            self.dismiss(receiver)
 
-    def _grant(self, receiver: Receiver, grant: Grant | None) -> None:
+    def _resolve_receiver(self, receiver: Receiver, grant: ClaimResult | None) -> None:
+        """Give a receiver its result. If it has stopped waiting, release the messages that it was granted."""
         self.receivers.pop(receiver, None)
         if not receiver.granted.done():
             receiver.granted.set_result(grant)
@@ -192,23 +202,24 @@ class Replica:
     # -- the journal
 
     async def _step(self) -> None:
+        """Run one exchange if there is something to write or fetch, or else wait until there may be."""
         if self._is_worth_claiming():
-            receivers = list(islice(self.receivers, _CLAIMS))
+            receivers = list(islice(self.receivers, _MAX_CLAIMS_PER_ROW))
         else:
-            receivers = [] if self.paused else [receiver for receiver in self.receivers if receiver.repeats]
-            self._dismiss_impatient(but=receivers)
+            receivers = [] if self.paused else [receiver for receiver in self.receivers if receiver.must_write]
+            self._dismiss_leaving(keep=receivers)
 
-        if self._calls or receivers or (self._stale and self.receivers):
+        if self._pending_calls or receivers or (self._is_stale and self.receivers):
             self.busy = True
             try:
-                worked = await self._serve(receivers)
+                succeeded = await self._write_pending(receivers)
             finally:
                 self.busy = False
             for callback in self.on_change:
                 callback()
-            # Callers that were just answered may add to the next row.
-            await asyncio.sleep(0 if worked else 0.1)
-        elif self.receivers and not self.paused and (seconds := self._until_due()) < math.inf:
+            # Callers that have just got their results may add to the next row.
+            await asyncio.sleep(0 if succeeded else 0.1)
+        elif self.receivers and not self.paused and (seconds := self._seconds_until_expiry()) < math.inf:
             await self._signal.wait_for(seconds)
         else:
             await self._signal.wait()
@@ -217,181 +228,205 @@ class Replica:
         """Return whether claims would probably get messages, or can join a row that is written anyway."""
         if self.paused:
             return False
-        return self.promising or any(call.requests for call in self._calls)
+        return self.seems_claimable or any(call.requests for call in self._pending_calls)
 
-    def _dismiss_impatient(self, but: list[Receiver]) -> None:
+    def _dismiss_leaving(self, keep: list[Receiver]) -> None:
         for receiver in list(self.receivers):
-            if receiver.impatient and receiver not in but:
-                self._grant(receiver, None)
+            if receiver.is_leaving and receiver not in keep:
+                self._resolve_receiver(receiver, None)
 
-    async def _serve(self, receivers: list[Receiver]) -> bool:
+    async def _write_pending(self, receivers: list[Receiver]) -> bool:
         """Write the waiting calls and these receivers' claims as one row. Return whether that has worked."""
-        calls = self._calls[:]
-        self._stale = False
+        calls = self._pending_calls[:]
+        self._is_stale = False
         requests = [request for call in calls for request in call.requests]
         for receiver in receivers:
-            receiver.under_way = True
-            receiver.repeats = False
-            receiver.sent = self._loop.time()
+            receiver.is_being_written = True
+            receiver.must_write = False
+            receiver.sent_at = self._loop.time()
             requests.append(receiver.claim)
         try:
             results = iter(await self.write(requests))
         except Exception as error:  # any error belongs to the callers
-            self._fail(calls, receivers, error)
+            self._fail_row(calls, receivers, error)
             return False
 
-        del self._calls[: len(calls)]
+        del self._pending_calls[: len(calls)]
         for call in calls:
-            mine = list(islice(results, len(call.requests)))
-            if call.answer is not None and not call.answer.done():
-                call.answer.set_result(mine)
+            call_results = list(islice(results, len(call.requests)))
+            if call.reply is not None and not call.reply.done():
+                call.reply.set_result(call_results)
         for receiver, grant in zip(receivers, results, strict=True):
-            receiver.under_way = False
-            if isinstance(grant, Grant) and grant.addresses:
-                self._grant(receiver, grant)
-            elif receiver.impatient:
-                self._grant(receiver, None)
+            receiver.is_being_written = False
+            if isinstance(grant, ClaimResult) and grant.addresses:
+                self._resolve_receiver(receiver, grant)
+            elif receiver.is_leaving:
+                self._resolve_receiver(receiver, None)
         if requests:
             await self._after_writing(requests)
         return True
 
-    def _fail(self, calls: list[_Call], receivers: list[Receiver], error: Exception) -> None:
-        """Raise the error of a row in its callers. After a transient one, the next row repeats the posted requests,
-        and returns the claims, which may have been stored."""
-        self._calls[: len(calls)] = [call for call in calls if call.answer is None]
-        if receivers and len(self._calls) < 1000:  # bounded in a long outage; other claims expire
+    def _fail_row(self, calls: list[_PendingCall], receivers: list[Receiver], error: Exception) -> None:
+        """Raise the error of a row in its callers.
+
+        After a transient error, the next row repeats the posted requests, and releases the claims, which may have been
+        stored.
+        """
+        self._pending_calls[: len(calls)] = [call for call in calls if call.reply is None]
+        if receivers and len(self._pending_calls) < 1000:  # bounded in a long outage; other claims expire
             self.post([Return(receiver.claim.claim) for receiver in receivers])
         is_transient = isinstance(error, BrokerError) and error.transient
         if not is_transient:
-            self._calls = [call for call in self._calls if call.answer is not None]
+            self._pending_calls = [call for call in self._pending_calls if call.reply is not None]
 
         for call in calls:
-            if call.answer is not None and not call.answer.done():
-                call.answer.set_exception(error)
+            if call.reply is not None and not call.reply.done():
+                call.reply.set_exception(error)
         self.fail_receivers(error)
 
     async def _after_writing(self, requests: list[Request]) -> None:
-        if (self.machine.ready and not self._was_ready) or any(type(one) in (Return, Extend) for one in requests):
+        """Wake the other processes if there may be new work for them, and store a snapshot if one is due."""
+        if (self.machine.has_claimable and not self._had_claimable) or any(
+            type(request) in (Return, Extend) for request in requests
+        ):
             self.journal.notify()
-            self._stale = False
-        if not self._weight and self._loaded:  # this row has crossed the threshold
+            self._is_stale = False
+        if not self._bytes_since_snapshot and self._is_loaded:  # this row has crossed the threshold
             try:
-                await self.journal.save(self.seen, self._stamp, snapshots.dump(self.machine))
+                await self.journal.save(self.last_row, self._last_row_time, snapshots.dump(self.machine))
             except BrokerError as error:
                 log.warning("%s: a snapshot was not stored, and the next one replaces it: %s", self.what, error)
 
-    async def write(self, requests: list[Request]) -> list[Result]:
-        """Append one row. After `start`, only its task may call this."""
+    async def write(self, requests: list[Request]) -> list[RequestResult]:
+        """Append one row, apply all new rows, and return the results of these requests.
+
+        After `start`, only the replica's own task may call this.
+        """
         for _ in range(5):
-            if not self._loaded:
+            if not self._is_loaded:
                 await self._reload()
                 # A store that has lost rows may also have lost the records that were scanned.
-                requests = [Refill(0, 0, {}) if _describes_log(one) else one for one in requests]
-            row = encode_row(Row(self.writer, self.seen, self.machine.digest, requests)) if requests else None
-            tail = await self.journal.exchange(self.seen, self._stamp, row)
-            self._loaded = False
-            if tail is None:
+                requests = [Refill(0, 0, {}) if _describes_log(request) else request for request in requests]
+            row = (
+                encode_row(JournalRow(self.writer, self.last_row, self.machine.digest, requests)) if requests else None
+            )
+            tail = await self.journal.exchange(self.last_row, self._last_row_time, row)
+            self._is_loaded = False
+            if tail is None:  # the journal no longer has our last row, so load again
                 continue
             seeks = self.machine.seeks
-            results, self._loaded = self._apply(tail)
-            if not self._loaded:
+            results, self._is_loaded = self._apply_rows(tail)
+            if not self._is_loaded:
                 if not self.problem:
-                    log.error("%s: replicas disagree before row %d, so this one is loaded again", self.what, self.seen)
-                self._disagreed = self._loop.time()
+                    log.error(
+                        "%s: replicas disagree before row %d, so this one is loaded again", self.what, self.last_row
+                    )
+                self._disagreed_at = self._loop.time()
                 raise BrokerUnavailable(f"{self.what}: {self.problem}")
             if requests:
-                self._written = self.seen, self._stamp
+                self._last_written = self.last_row, self._last_row_time
             if self.machine.seeks != seeks:
-                self._reset()
+                self._notify_reset()
             return results if requests else []
         raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
 
     async def _reload(self) -> None:
-        """Load, and notice a restore. Only a row before the oldest snapshot may be gone otherwise."""
-        before = self.machine
-        written = self._written
-        lost = (
+        """Load the state again, and detect whether the store has lost rows, as after a restore.
+
+        A row that this replica has written may only be gone if it is older than the oldest snapshot.
+        """
+        former_state = self.machine
+        written = self._last_written
+        has_lost_rows = (
             written is not None
             and await self.journal.exchange(*written, None) is None
-            and any(seen <= written[0] for seen, _, _ in await self.journal.snapshots())
+            and any(row_number <= written[0] for row_number, _, _ in await self.journal.snapshots())
         )
         await self.load()
-        self._reset()
-        if lost:
-            self._written = None
+        self._notify_reset()
+        if has_lost_rows:
+            self._last_written = None
             log.warning("%s: the store has lost rows, as after a restore: finished messages may come again", self.what)
             if self.on_loss is not None:
-                await self.on_loss(before)
+                await self.on_loss(former_state)
 
-    def _reset(self) -> None:
+    def _notify_reset(self) -> None:
         for callback in self.on_reset:
             callback()
 
-    def _apply(self, tail: Tail) -> tuple[list[Result], bool]:
-        """Return the results of the last row, and False if a writer had another state than this replica."""
+    def _apply_rows(self, tail: Tail) -> tuple[list[RequestResult], bool]:
+        """Apply rows. Return the results of the last one, and False if a writer had another state than this replica."""
         machine = self.machine
         digests = self._digests
         agreed = True
-        received = self._loop.time()
-        results: list[Result] = []
-        for at, data in zip(tail.times, tail.rows, strict=True):
-            self._was_ready = machine.ready
+        received_at = self._loop.time()
+        results: list[RequestResult] = []
+        for stored_at, data in zip(tail.times, tail.rows, strict=True):
+            self._had_claimable = machine.has_claimable
             try:
-                results = machine.apply(at, row := decode_row(data))
+                results = machine.apply(stored_at, row := decode_row(data))
             except (ValueError, LookupError, OverflowError) as error:  # the last two: it contradicts the state
-                raise self._damaged(f"row {self.seen + 1}", error) from error
+                raise self._damage_error(f"row {self.last_row + 1}", error) from error
             agreed = agreed and digests.get(row.seen, row.digest) == row.digest
-            self.seen = self.seen + 1
-            self._stamp = at
-            digests[self.seen] = machine.digest
-            digests.pop(self.seen - _DIGESTS, None)
-            self._weight += len(data) + _ROW
-            if self._weight > SNAPSHOT_AFTER:
-                size = 16 * (machine.backlog.waiting + machine.leased) + 64 * len(machine.backlog.keys)
-                self._weight *= self._weight <= size
-        self._clock = (received, machine.now + max(0, tail.now - machine.wall))
+            self.last_row = self.last_row + 1
+            self._last_row_time = stored_at
+            digests[self.last_row] = machine.digest
+            digests.pop(self.last_row - _REMEMBERED_DIGESTS, None)
+            self._bytes_since_snapshot += len(data) + _ROW_OVERHEAD_BYTES
+            if self._bytes_since_snapshot > SNAPSHOT_AFTER_BYTES:
+                # An estimate.
+                state_bytes = 16 * (machine.backlog.waiting + machine.leased) + 64 * len(machine.backlog.keys)
+                # Reset to 0 once the journal has outgrown the state. `_after_writing` then stores a snapshot.
+                self._bytes_since_snapshot *= self._bytes_since_snapshot <= state_bytes
+        self._clock_anchor = (received_at, machine.now + max(0, tail.now - machine.wall))
         return results, agreed
 
     async def load(self) -> None:
         """Read the newest intact snapshot and the rows after it."""
         for _ in range(5):
             damage = None
-            for seen, stamp, data in await self.journal.snapshots():
+            for row_number, row_time, data in await self.journal.snapshots():
                 try:
-                    machine = snapshots.load(data) if data else Machine()
+                    machine = snapshots.load(data) if data else StateMachine()
                 except ValueError as error:
                     damage = error
-                    log.warning("%s: the snapshot at row %d is damaged: %s", self.what, seen, error)
+                    log.warning("%s: the snapshot at row %d is damaged: %s", self.what, row_number, error)
                     continue
-                if (tail := await self.journal.exchange(seen, stamp, None)) is None:
+                if (tail := await self.journal.exchange(row_number, row_time, None)) is None:
                     break
                 self.machine = machine
-                self.seen = seen
-                self._stamp = stamp
-                self._weight = 0
-                self._digests = {seen: machine.digest}
-                for first in range(0, len(tail.rows) + 1, _SLICE):
+                self.last_row = row_number
+                self._last_row_time = row_time
+                self._bytes_since_snapshot = 0
+                self._digests = {row_number: machine.digest}
+                for first in range(0, len(tail.rows) + 1, _LOAD_BATCH_ROWS):
                     await asyncio.sleep(0)  # a long journal must not block the other subscribers
-                    self._apply(Tail(tail.times[first : first + _SLICE], tail.rows[first : first + _SLICE], tail.now))
-                self._loaded = True
+                    self._apply_rows(
+                        Tail(
+                            tail.times[first : first + _LOAD_BATCH_ROWS],
+                            tail.rows[first : first + _LOAD_BATCH_ROWS],
+                            tail.now,
+                        )
+                    )
+                self._is_loaded = True
                 return
             else:
-                raise self._damaged("each snapshot", damage)
+                raise self._damage_error("each snapshot", damage)
         raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
 
-    def _damaged(self, part: str, error: Exception | None) -> BrokerRefused:
+    def _damage_error(self, part: str, error: Exception | None) -> BrokerRefused:
         return BrokerRefused(
             f"{self.what}: {part} of its journal is damaged ({error}): restore the database, or read the log again "
             "under another group name"
         )
 
     async def close(self) -> None:
-        """Try once to write what waits, and stop."""
+        """Try once to write the pending requests, and stop."""
         try:
             for receiver in list(self.receivers):
-                self.leave(receiver)
+                self.dismiss(receiver)
             async with asyncio.timeout(4.0):
-                while self._task is not None and (self._calls or self.busy):
+                while self._task is not None and (self._pending_calls or self.busy):
                     await self.submit([])
         except (BrokerError, TimeoutError) as error:
             log.debug("%s: claims are left to expire: %s", self.what, error)
@@ -400,7 +435,7 @@ class Replica:
             self.journal.close()
             closed = BrokerClosed(f"{self.what}: its reader was closed")
             self.fail_receivers(closed)
-            for call in self._calls:
-                if call.answer is not None and not call.answer.done():
-                    call.answer.set_exception(closed)
+            for call in self._pending_calls:
+                if call.reply is not None and not call.reply.done():
+                    call.reply.set_exception(closed)
             await ended([self._task] if self._task else [])

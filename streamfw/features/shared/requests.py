@@ -1,7 +1,8 @@
-"""The requests in a journal. They are a stored format, together with the rules of `machine`.
+"""The requests in a shared group's journal. They are a stored format, together with the rules in `state_machine.py`.
 
-`streamfw.contracts.logs` explains addresses and key hashes. It also has `Scan`, the request with the tag 1, because a
-log returns it. Times are microseconds. A claim's number is chosen by its process.
+Each process applies them in the journal's order. A message is known by its *address*, its partition and offset in one
+integer, and a key by its hash; `streamfw.contracts.logs` explains both. That module also has `Scan`, the request with
+the tag 1, because a log returns it. Times are microseconds. A claim's number is chosen by its process.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ Int64: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**63 - 1)]
 """A number in a snapshot that can still be stored after rows have changed it."""
 ClaimNumber: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 Micros: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=10**16)]
-Held: TypeAlias = tuple[int, int, int]
+FollowedKey: TypeAlias = tuple[int, int, int]
 """The claim and the address of the last message that a process has of a key, and how many it has."""
 
 
 class _Request(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
-    pass
+    """Base class of the requests. Each is stored as an array that starts with its tag."""
 
 
 class Refill(_Request, tag=2):
-    """Gives parked keys all their addresses from `first` to before `end`."""
+    """Lists the addresses from `first` to before `end` of parked keys, whose messages scans have only counted."""
 
     first: Count
     end: Count
@@ -38,10 +39,11 @@ class Refill(_Request, tag=2):
 
 
 class Claim(_Request, tag=3):
-    """Leases up to `limit` messages, one per key and turn. A repeat returns the same lease.
+    """Leases up to `limit` messages, taking one from each key in turn. A repeat returns the same lease.
 
-    With a `run`, it is ordered: it takes at most so many messages of a key, and locks the key. `greedy`: each key gives
-    all that fit. With `follows`, it only continues keys that its process holds.
+    - `run`: if not 0, the claim is ordered. It takes at most this many messages of a key, and locks the key.
+    - `greedy`: each key gives all messages that fit, instead of one.
+    - `follows`: take only further messages of these keys, which the process has locked.
     """
 
     claim: ClaimNumber
@@ -49,11 +51,11 @@ class Claim(_Request, tag=3):
     lease: Micros
     run: Count = 0
     greedy: bool = False
-    follows: list[Held] = []
+    follows: list[FollowedKey] = []
 
 
 class Finish(_Request, tag=4):
-    """Ends messages. `late`: also those that the claim has lost."""
+    """Finishes messages. `late`: also those that the claim has lost."""
 
     claim: ClaimNumber
     addresses: list[int]
@@ -61,7 +63,12 @@ class Finish(_Request, tag=4):
 
 
 class Return(_Request, tag=5):
-    """Makes messages available after `pause`. None: the whole lease. Unless `counted`, the attempt is taken back."""
+    """Makes messages of a claim available again after `pause`.
+
+    - `addresses`: None stands for the whole lease.
+    - `counted`: whether the attempt counts. Otherwise it is undone.
+    - `holds_key`: whether the messages still count as leased for their key during the delay.
+    """
 
     claim: ClaimNumber
     addresses: list[int] | None = None
@@ -71,7 +78,7 @@ class Return(_Request, tag=5):
 
 
 class Renew(_Request, tag=6):
-    """Lets a whole lease end `lease` from now."""
+    """Lets a whole lease expire `lease` microseconds from now."""
 
     claim: ClaimNumber
     lease: Micros
@@ -86,8 +93,8 @@ class Extend(_Request, tag=7):
     late: bool = False
 
 
-class Note(_Request, tag=8):
-    """Sets the counts of a claimed message."""
+class SetAttempts(_Request, tag=8):
+    """Sets the attempts of a claimed message, and how often it was recovered from an expired lease."""
 
     claim: ClaimNumber
     address: int
@@ -102,18 +109,24 @@ class Trim(_Request, tag=9):
 
 
 class Seek(_Request, tag=10):
-    """Restarts partitions at these addresses. With an `epoch`, it applies only after exactly `seeks` earlier ones."""
+    """Restarts partitions at these addresses.
+
+    `epoch` identifies the log. With one, the request applies only if exactly `seeks` seeks came before it.
+    """
 
     addresses: list[Count]
     epoch: str = ""
     seeks: Count = 0
 
 
-Request: TypeAlias = Scan | Refill | Claim | Finish | Return | Renew | Extend | Note | Trim | Seek
+Request: TypeAlias = Scan | Refill | Claim | Finish | Return | Renew | Extend | SetAttempts | Trim | Seek
 
 
-class Row(msgspec.Struct, array_like=True, gc=False):
-    """Concurrent requests of one process. `digest` is that of its replica after row `seen`."""
+class JournalRow(msgspec.Struct, array_like=True, gc=False):
+    """One row of the journal: concurrent requests of the process `writer`.
+
+    `seen` is the last row that the writer had applied, and `digest` is the checksum of its state after that row.
+    """
 
     writer: int
     seen: int
@@ -122,7 +135,7 @@ class Row(msgspec.Struct, array_like=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Row).decode
+_decode = msgspec.msgpack.Decoder(JournalRow).decode
 
 
 def check_version(data: bytes) -> None:
@@ -136,18 +149,18 @@ def check_version(data: bytes) -> None:
 def validate(requests: list[Request]) -> None:
     """Raise `ValueError` for requests that replicas could not read. Such a row would stop all of them."""
     try:
-        _decode(_encode(Row(0, 0, 0, requests)))
+        _decode(_encode(JournalRow(0, 0, 0, requests)))
     except (msgspec.MsgspecError, OverflowError, TypeError) as error:
         raise ValueError(f"invalid request to a shared reader: {error}") from None
 
 
-def sealed(payload: bytes) -> bytes:
-    """Return the payload behind the version and its checksum."""
+def seal(payload: bytes) -> bytes:
+    """Return the payload, prefixed with the version and its checksum."""
     return bytes([VERSION]) + crc32(payload).to_bytes(4) + payload
 
 
-def opened(data: bytes) -> bytes:
-    """Undo `sealed`. Raises `ValueError` for damaged data, and `BrokerRefused` for a newer version."""
+def unseal(data: bytes) -> bytes:
+    """Undo `seal`. Raises `ValueError` for damaged data, and `BrokerRefused` for a newer version."""
     check_version(data)
     payload = data[5:]
     if data[1:5] != crc32(payload).to_bytes(4):
@@ -155,14 +168,14 @@ def opened(data: bytes) -> bytes:
     return payload
 
 
-def encode_row(row: Row) -> bytes:
+def encode_row(row: JournalRow) -> bytes:
     """Return a row as it is stored."""
-    return sealed(_encode(row))
+    return seal(_encode(row))
 
 
-def decode_row(data: bytes) -> Row:
-    """Undo `encode_row`. Raises like `opened`."""
+def decode_row(data: bytes) -> JournalRow:
+    """Undo `encode_row`. Raises like `unseal`."""
     try:
-        return _decode(opened(data))
+        return _decode(unseal(data))
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error

@@ -1,10 +1,14 @@
-"""Indexes a log into the journal.
+"""Indexes a log into the journal of a shared group, so that its messages can be claimed. Each `SharedReader` has a
+scanner.
 
-Theory of operation
-    A scan is a fact about the log, so any process may write it, and a repeat does nothing. To save work, the process
-    that scanned last goes on. Another one scans when it has nothing to claim, or after `TAKEOVER` without progress.
-    While another process scans steady traffic, a wake-up counts only after `STANDS_BY`, so that one process answers it.
-    Scans run beside the exchange with the journal, so an unreachable log delays no settlement or renewal.
+A *poll* surveys the log, and writes `Scan` requests with the key hash and the address of each new record. An address is
+a partition and an offset in one integer. A key with too many waiting messages is *parked*: scans only count its further
+messages, and a `Refill` lists them later.
+
+A scan is a fact about the log, so any process may write it, and a repeat does nothing. To save work, the process that
+scanned last goes on. Another one scans when it has nothing to claim, or after `TAKEOVER_SECONDS` without progress.
+While another process scans steady traffic, a wake-up counts only after `STANDBY_SECONDS`, so that one process responds
+to it. Scans run beside the exchange with the journal, so an unreachable log delays no settlement or renewal.
 """
 
 from __future__ import annotations
@@ -21,247 +25,279 @@ from streamfw.errors import BrokerClosed
 from streamfw.util.cancellation import ended
 
 from .backlog import Backlog
-from .handover import offsets_in, progress_of
+from .handover import offsets_by_partition, progress_of
 from .replica import Replica
 from .requests import Refill, Request, Seek, Trim
 
 log = logging.getLogger("streamfw.shared")
 
-MOST: Final = 5000  # records per scan
-TAKEOVER: Final = 0.2  # seconds
-STANDS_BY: Final = 0.4  # seconds
-_STEADY: Final = 3.0  # seconds since the last scan of another process
-REST = 5.0  # seconds until an unreadable partition is tried again
-_GATHER: Final = 0.01  # seconds between two looks while there are messages to claim
-_MANY: Final = 100  # keys
-_UNUSED: Final = 30  # polls between two looks while nothing is received
+MAX_RECORDS_PER_SCAN: Final = 5000
+TAKEOVER_SECONDS: Final = 0.2
+STANDBY_SECONDS: Final = 0.4
+_STEADY_SECONDS: Final = 3.0  # traffic counts as steady for this long after the last scan of another process
+UNREADABLE_RETRY_SECONDS = 5.0  # until an unreadable partition is tried again
+_MIN_POLL_SECONDS: Final = 0.01  # between two polls while there are messages to claim
+_MANY_KEYS: Final = 100  # see `_has_enough_indexed`
+_IDLE_POLL_FACTOR: Final = 30  # the interval between polls is so many times longer while nothing is received
 
 
 def _is_index_beyond_log(backlog: Backlog, survey: Survey) -> bool:
-    return any(backlog.position(end >> OFFSET_BITS) > end for _, end in survey.bounds)
+    """Return whether the index of some partition has passed the end of the log, which has then lost records."""
+    return any(backlog.scan_position(end >> OFFSET_BITS) > end for _, end in survey.bounds)
 
 
-def _trims(backlog: Backlog, survey: Survey) -> list[Request]:
+def _needed_trims(backlog: Backlog, survey: Survey) -> list[Request]:
     """Return a `Trim` for each partition that begins later than the index knows."""
     trims: list[Request] = []
     for start, _ in survey.bounds:
         partition = start >> OFFSET_BITS
-        known_start = backlog.starts.get(partition, partition << OFFSET_BITS)
+        known_start = backlog.log_starts.get(partition, partition << OFFSET_BITS)
         if start > known_start:
             trims.append(Trim(start))
     return trims
 
 
 class Scanner:
-    """`survey` is the last look at the log. `gone` counts the unfinished messages that this process found dropped."""
+    """The task that polls one log and writes its scans, trims and refills to the journal."""
 
-    def __init__(self, source: ReadableLog, replica: Replica, what: str) -> None:
+    def __init__(self, source: ReadableLog, replica: Replica, description: str) -> None:
         self._log = source
         self._replica = replica
-        self._what = what
+        self._description = description
         self._loop = asyncio.get_running_loop()
-        self.survey = Survey([])
-        self.gone = 0
-        self.error: Exception | None = None
-        self._signal = Signal()
-        self._asking: list[asyncio.Future[None]] = []
-        self._warned = -math.inf
-        self._due = -math.inf
-        self._alarm = -math.inf
-        self._looked = self._loop.time()
-        self._resting: dict[int, float] = {}
-        self._used = False
-        self._proved = False
-        self._task: asyncio.Task[None] | None = None
+        self.survey = Survey([])  # the result of the last poll
+        self.dropped_count = 0  # unfinished messages that this process has found missing from the log
+        self.error: Exception | None = None  # of the last poll
+        self._signal = Signal()  # wakes the task
+        self._poll_waiters: list[asyncio.Future[None]] = []  # the futures of `poll_now`
+        self._warned_at = -math.inf  # the loop's time of the last warning about dropped messages
+        self._poll_due_at = -math.inf  # when a wake-up or a delayed message calls for a poll
+        self._wake_at = -math.inf  # until when the task sleeps
+        self._polled_at = self._loop.time()  # the loop's time at the end of the last poll
+        self._retry_partition_at: dict[int, float] = {}  # by unreadable partition
+        self._had_receiver = False  # since the last poll
+        self._is_verified = False  # the log has been checked for reused addresses
+        self._task: asyncio.Task[None] | None = None  # runs `_step`
 
     def start(self, tasks: Supervisor) -> None:
-        """Begin to follow the log."""
-        self._log.watch(self.grown)
-        self._replica.on_change.append(self._reconsider)
-        self._task = tasks.repeat(f"scanning for {self._what}", self._step)
+        """Start following the log."""
+        self._log.watch(self.schedule_poll)
+        self._replica.on_change.append(self._wake_if_due_earlier)
+        self._task = tasks.repeat(f"scanning for {self._description}", self._step)
 
-    def grown(self) -> None:
-        """Look at the log soon."""
+    def schedule_poll(self) -> None:
+        """Poll the log soon, because it may have grown."""
         replica = self._replica
         now = self._loop.time()
-        is_steady = replica.journal.poll < math.inf and now < self._takeover() + _STEADY
-        self._due = min(self._due, now + STANDS_BY) if is_steady else -math.inf
-        self._reconsider()
+        is_steady = replica.journal.poll < math.inf and now < self._takeover_at() + _STEADY_SECONDS
+        self._poll_due_at = min(self._poll_due_at, now + STANDBY_SECONDS) if is_steady else -math.inf
+        self._wake_if_due_earlier()
 
-    def used(self) -> None:
-        """Note that a receiver has come."""
-        self._used = True
-        self._reconsider()
+    def record_receiver(self) -> None:
+        """Record that a receiver has come, which ends the slow polls of an idle reader."""
+        self._had_receiver = True
+        self._wake_if_due_earlier()
 
-    def _reconsider(self) -> None:
-        if self._signal.waiter is not None and self._next_look() < self._alarm - 0.001:
+    def _wake_if_due_earlier(self) -> None:
+        if self._signal.waiter is not None and self._next_poll_at() < self._wake_at - 0.001:
             self._signal.set()
 
-    def look(self) -> asyncio.Future[None]:
-        """Return a future for a complete look at the journal and the log that begins after this call."""
+    def poll_now(self) -> asyncio.Future[None]:
+        """Return a future for a complete poll of the journal and the log that starts after this call."""
         self._replica.check_open()
-        self._asking.append(self._loop.create_future())
+        self._poll_waiters.append(self._loop.create_future())
         self._signal.set()
-        return self._asking[-1]
+        return self._poll_waiters[-1]
 
     @property
     def unscanned(self) -> int:
-        """The number of offsets that the log had beyond the index at the last look."""
-        position = self._replica.machine.backlog.position
+        """The number of offsets that the log had beyond the index at the last poll."""
+        position = self._replica.machine.backlog.scan_position
         return sum([max(0, end - max(start, position(end >> OFFSET_BITS))) for start, end in self.survey.bounds])
 
     @property
     def busy(self) -> bool:
-        """True if a look runs or is due."""
-        return self._signal.waiter is None or self._next_look() <= self._loop.time()
+        """Whether a poll is running or due."""
+        return self._signal.waiter is None or self._next_poll_at() <= self._loop.time()
 
     @property
-    def _enough(self) -> bool:
-        """True while no scan is needed. Many keys in turn scatter the reads over all that is indexed."""
-        backlog = self._replica.machine.backlog
-        return backlog.full or (backlog.waiting >= self._log.window and len(backlog.ring) >= _MANY)
+    def _has_enough_indexed(self) -> bool:
+        """Whether no scan is needed now.
 
-    def _takeover(self) -> float:
+        With many keys taking turns, reads scatter over all that is indexed, so the index then stays within the log's
+        `window`.
+        """
+        backlog = self._replica.machine.backlog
+        return backlog.is_full or (backlog.waiting >= self._log.window and len(backlog.ready_keys) >= _MANY_KEYS)
+
+    def _takeover_at(self) -> float:
+        """Return the loop's time from which this process may scan in place of the one that scanned last."""
         replica = self._replica
-        leads = replica.machine.scanner == replica.writer
-        return -math.inf if leads else replica.time_of(replica.machine.scanned_at) + TAKEOVER
+        scanned_last = replica.machine.scanner == replica.writer
+        return -math.inf if scanned_last else replica.to_loop_time(replica.machine.scanned_at) + TAKEOVER_SECONDS
 
-    def _hungry(self, empty: bool) -> list[int]:
-        """Return where parked keys continue that have used half of their addresses, or all. The emptiest come first."""
+    def _refill_addresses(self, only_empty: bool) -> list[int]:
+        """Return the addresses at which parked keys need a refill, the emptiest key first.
+
+        A key needs one when it has used half of its listed addresses, or all of them with `only_empty`.
+        """
         backlog = self._replica.machine.backlog
-        least = backlog.limits.share if empty else backlog.limits.share // 2
-        rooms = [(-room, one.first) for name, one in backlog.parked.items() if (room := backlog.room(name)) >= least]
+        min_capacity = backlog.limits.share if only_empty else backlog.limits.share // 2
+        candidates = [
+            (-capacity, parked.first)
+            for key_hash, parked in backlog.parked.items()
+            if (capacity := backlog.key_capacity(key_hash)) >= min_capacity
+        ]
         now = self._loop.time()
-        return [first for _, first in sorted(rooms) if self._resting.get(first >> OFFSET_BITS, now) <= now]
+        return [
+            first for _, first in sorted(candidates) if self._retry_partition_at.get(first >> OFFSET_BITS, now) <= now
+        ]
 
-    def _next_look(self) -> float:
+    def _next_poll_at(self) -> float:
+        """Return the loop's time of the next poll; minus infinity means at once."""
         replica = self._replica
-        poll = self._replica.journal.poll
+        interval = self._replica.journal.poll
         machine = replica.machine
         if self.error is not None:
-            return self._looked + poll
-        at = min(self._due, self._looked + (poll if self._used or replica.receivers else _UNUSED * poll))
-        if self.survey.scans and not self._enough and self.unscanned:
-            at = -math.inf
-        elif machine.ready:
-            at = max(at, self._looked + _GATHER)
-        starving = replica.receivers and not machine.ready
-        if machine.backlog.parked and self._hungry(False):
-            at = min(at, -math.inf if starving and self._hungry(True) else self._takeover())
+            return self._polled_at + interval
+        poll_at = min(
+            self._poll_due_at,
+            self._polled_at + (interval if self._had_receiver or replica.receivers else _IDLE_POLL_FACTOR * interval),
+        )
+        if self.survey.scans and not self._has_enough_indexed and self.unscanned:
+            poll_at = -math.inf
+        elif machine.has_claimable:
+            poll_at = max(poll_at, self._polled_at + _MIN_POLL_SECONDS)
+        is_starving = replica.receivers and not machine.has_claimable
+        if machine.backlog.parked and self._refill_addresses(False):
+            poll_at = min(poll_at, -math.inf if is_starving and self._refill_addresses(True) else self._takeover_at())
         # The poll also brings news that are not in the journal, such as a pause.
-        return at if starving else max(at, min(self._takeover(), self._looked + poll))
+        return poll_at if is_starving else max(poll_at, min(self._takeover_at(), self._polled_at + interval))
 
     async def _step(self) -> None:
-        self._alarm = self._next_look()
-        if not self._asking and (seconds := self._alarm - self._loop.time()) > 0:
+        """Poll once if that is due or requested, or else sleep until it may be."""
+        self._wake_at = self._next_poll_at()
+        if not self._poll_waiters and (seconds := self._wake_at - self._loop.time()) > 0:
             await (self._signal.wait() if seconds == math.inf else self._signal.wait_for(seconds))
             return
-        asked = len(self._asking)
-        self._due = math.inf
-        self._used = False
+        waiter_count = len(self._poll_waiters)
+        self._poll_due_at = math.inf
+        self._had_receiver = False
         try:
-            await self._look()
+            await self._poll()
             self.error = None
         except Exception as error:  # any error belongs to the callers
             self.error = error
             self._replica.fail_receivers(error)
-        self._looked = self._loop.time()
-        self._answer(asked, self.error)
+        self._polled_at = self._loop.time()
+        self._resolve_waiters(waiter_count, self.error)
 
-    def _answer(self, count: int, error: Exception | None) -> None:
-        for future in self._asking[:count]:
+    def _resolve_waiters(self, count: int, error: Exception | None) -> None:
+        for future in self._poll_waiters[:count]:
             if not future.done():
                 future.set_result(None) if error is None else future.set_exception(error)
-        del self._asking[:count]
+        del self._poll_waiters[:count]
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
+        """Survey the log, and write the seek, trims, refill and scans that follow from it."""
         replica = self._replica
-        if caught_up := replica.machine.scanner != replica.writer:
+        if has_caught_up := replica.machine.scanner != replica.writer:
             await replica.submit([])
         machine = replica.machine
         backlog = machine.backlog
         seeks = machine.seeks
-        full = self._enough
-        survey = await self._log.survey(dict(backlog.scanned), machine.epoch, 1 if full else MOST)
+        has_enough = self._has_enough_indexed
+        survey = await self._log.survey(dict(backlog.scanned), machine.epoch, 1 if has_enough else MAX_RECORDS_PER_SCAN)
         self.survey = survey
         replica.pause(survey.paused)
         if survey.due is not None:
-            self._due = min(self._due, self._loop.time() + survey.due)
+            self._poll_due_at = min(self._poll_due_at, self._loop.time() + survey.due)
         if survey.reused:
-            await self._go_back(survey.reused, seeks)
-            return await self._look()
+            await self._rewind(survey.reused, seeks)
+            return await self._poll()
         if survey.restart is not None:
             if not machine.epoch:
-                log.info("%s is new, and begins at the offsets %s", self._what, offsets_in(survey.restart[1]))
+                log.info(
+                    "%s is new, and begins at the offsets %s",
+                    self._description,
+                    offsets_by_partition(survey.restart[1]),
+                )
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
-            return await self._look()
-        if not self._proved or _is_index_beyond_log(backlog, survey):
-            await self._prove()
+            return await self._poll()
+        if not self._is_verified or _is_index_beyond_log(backlog, survey):
+            await self._check_reused_addresses()
 
-        requests = _trims(backlog, survey)
-        requests += await self._refill_hungriest()
-        if not full:
-            requests += [scan for scan in survey.scans if scan.end > backlog.position(scan.first >> OFFSET_BITS)]
+        requests = _needed_trims(backlog, survey)
+        requests += await self._refill_emptiest_key()
+        if not has_enough:
+            requests += [scan for scan in survey.scans if scan.end > backlog.scan_position(scan.first >> OFFSET_BITS)]
         if replica.machine is not machine or machine.seeks != seeks:  # the survey may be of another log
-            return await self._look()
-        if requests or not caught_up:
-            self.lost(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
+            return await self._poll()
+        if requests or not has_caught_up:
+            self.record_dropped(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
         return None
 
-    async def _prove(self) -> None:
+    async def _check_reused_addresses(self) -> None:
         """Go back where the log has reused addresses: a record that is younger than the journal was never scanned."""
         machine = self._replica.machine
         seeks = machine.seeks
         scanned = dict(machine.backlog.scanned)
-        young = await self._log.stored_after(machine.now / 1e6) if scanned else []
-        reused = [one for one in young if one < scanned.get(one >> OFFSET_BITS, 0)]
-        if not reused or await self._go_back(reused, seeks):
-            self._proved = True
+        younger = await self._log.stored_after(machine.now / 1e6) if scanned else []
+        reused = [address for address in younger if address < scanned.get(address >> OFFSET_BITS, 0)]
+        if not reused or await self._rewind(reused, seeks):
+            self._is_verified = True
 
-    async def _go_back(self, reused: list[int], seeks: int) -> bool:
+    async def _rewind(self, reused: list[int], seeks: int) -> bool:
         """Continue at reused addresses, or at unfinished ones before them. Return False if another seek came first."""
         machine = self._replica.machine
         progress = progress_of(machine, 0)
-        places = [min(one, progress.get(one >> OFFSET_BITS, Progress(one)).first) for one in reused]
-        if not (await self._replica.submit([Seek(places, machine.epoch, seeks)]))[0]:
+        positions = [min(address, progress.get(address >> OFFSET_BITS, Progress(address)).first) for address in reused]
+        if not (await self._replica.submit([Seek(positions, machine.epoch, seeks)]))[0]:
             return False
         text = "%s: the log has lost records that its journal knows, so it is read again from the offsets %s"
-        log.warning(text, self._what, offsets_in(places))
+        log.warning(text, self._description, offsets_by_partition(positions))
         return True
 
-    async def _refill_hungriest(self) -> list[Refill]:
-        """Return the refill for the emptiest parked key, if one needs it. An unreadable partition rests instead."""
-        another_leads = self._takeover() > self._loop.time()
-        hungry = self._hungry(empty=another_leads)
-        if not hungry:
+    async def _refill_emptiest_key(self) -> list[Refill]:
+        """Return the refill for the emptiest parked key, if one needs it.
+
+        An unreadable partition is skipped for a while.
+        """
+        another_leads = self._takeover_at() > self._loop.time()
+        addresses = self._refill_addresses(only_empty=another_leads)
+        if not addresses:
             return []
         try:
-            return [await self._refill(hungry[0])]
+            return [await self._refill(addresses[0])]
         except Unreadable as error:
-            self._resting[error.partition] = self._loop.time() + REST
+            self._retry_partition_at[error.partition] = self._loop.time() + UNREADABLE_RETRY_SECONDS
             return []
 
     async def _refill(self, first: int) -> Refill:
         """Scan a range again, for all parked keys that continue in it."""
         backlog = self._replica.machine.backlog
-        scan = await self._log.rescan(first, min(first + MOST, backlog.position(first >> OFFSET_BITS)))
-        found: dict[int, list[int]] = {
-            name: [] for name, one in backlog.parked.items() if first <= one.first < scan.end and backlog.room(name)
+        scan = await self._log.rescan(
+            first, min(first + MAX_RECORDS_PER_SCAN, backlog.scan_position(first >> OFFSET_BITS))
+        )
+        addresses_by_key: dict[int, list[int]] = {
+            key_hash: []
+            for key_hash, parked in backlog.parked.items()
+            if first <= parked.first < scan.end and backlog.key_capacity(key_hash)
         }
-        for name, address in scan.records():
-            if name in found:
-                found[name].append(address)
-        return Refill(first, scan.end, found)
+        for key_hash, address in scan.records():
+            if key_hash in addresses_by_key:
+                addresses_by_key[key_hash].append(address)
+        return Refill(first, scan.end, addresses_by_key)
 
-    def lost(self, count: int) -> None:
+    def record_dropped(self, count: int) -> None:
         """Count messages that the log has dropped, and warn at most once per minute."""
-        self.gone += count
-        if count and self._loop.time() > self._warned + 60:
-            self._warned = self._loop.time()
+        self.dropped_count += count
+        if count and self._loop.time() > self._warned_at + 60:
+            self._warned_at = self._loop.time()
             text = "%s: %d unfinished messages so far are no longer in the log, after retention, compaction or a purge"
-            log.warning(text, self._what, self.gone)
+            log.warning(text, self._description, self.dropped_count)
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop the task, and fail the callers that wait for a poll."""
         await ended([self._task] if self._task else [])
-        self._answer(len(self._asking), BrokerClosed(f"{self._what}: its reader was closed"))
+        self._resolve_waiters(len(self._poll_waiters), BrokerClosed(f"{self._description}: its reader was closed"))

@@ -1,4 +1,7 @@
-"""The stored form of a `Machine`. Equal states give equal bytes."""
+"""Snapshots of a shared group's state machine, so that a replica need not apply the whole journal.
+
+Equal states give equal bytes.
+"""
 
 from __future__ import annotations
 
@@ -7,31 +10,36 @@ from collections import deque
 
 import msgspec
 
-from streamfw.contracts.logs import packed, unpacked
+from streamfw.contracts.logs import pack_int64s, unpack_int64s
 
-from .backlog import Key, Limits, Parked
-from .machine import Lease, LeaseKind, Machine, Tried
-from .requests import Int64, opened, sealed
+from .backlog import GroupLimits, KeyState, ParkedKey
+from .machine import DeliveryHistory, Lease, LeaseKind, StateMachine
+from .requests import Int64, seal, unseal
 
+# Attributes of `StateMachine`, in their stored order.
 _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at", "last_pause")
 
 
 class _Snapshot(msgspec.Struct, array_like=True):
-    limits: Limits
+    """The stored fields of a `StateMachine` and its `Backlog`. Their order is the format."""
+
+    limits: GroupLimits
     epoch: str
-    counters: list[Int64]
+    counters: list[Int64]  # the values of `_COUNTERS`
+    # Hash, number of waiting messages, number of leased messages, whether it is locked.
     keys: list[tuple[int, Int64, Int64, bool]]
-    waiting: bytes
-    ring: list[int]
-    parked: dict[int, Parked]
+    waiting: bytes  # the packed waiting addresses of all keys, in the order of `keys`
+    ring: list[int]  # the hashes of the keys with a claimable message, in round-robin order
+    parked: dict[int, ParkedKey]
     scanned: dict[int, int]
     starts: dict[int, int]
+    # Id, packed addresses, packed key hashes, expiry, start, kind.
     leases: list[tuple[int, bytes, bytes, int, int, LeaseKind]]
-    tried: dict[int, Tried]
+    tried: dict[int, DeliveryHistory]
     terms: dict[int, tuple[int, int]] = {}  # stored only if there are any; earlier releases skip it
 
 
-def dump(machine: Machine) -> bytes:
+def dump(machine: StateMachine) -> bytes:
     """Return the state with its version and checksum."""
     backlog = machine.backlog
     waiting = array("q")
@@ -41,50 +49,61 @@ def dump(machine: Machine) -> bytes:
         backlog.limits,
         machine.epoch,
         [getattr(machine, name) for name in _COUNTERS],
-        [(key.name, len(key.waiting), key.busy, key.locked) for key in backlog.keys.values()],
-        packed(waiting),
-        [key.name for key in backlog.ring],
+        [(key.name, len(key.waiting), key.leased, key.is_locked) for key in backlog.keys.values()],
+        pack_int64s(waiting),
+        [key.name for key in backlog.ready_keys],
         backlog.parked,
         backlog.scanned,
-        backlog.starts,
+        backlog.log_starts,
         [
-            (number, packed(one.addresses), packed([key.name for key in one.keys]), one.until, one.began, one.kind)
-            for number, one in machine.leases.items()
+            (
+                lease_id,
+                pack_int64s(lease.addresses),
+                pack_int64s([key.name for key in lease.keys]),
+                lease.until,
+                lease.began,
+                lease.kind,
+            )
+            for lease_id, lease in machine.leases.items()
         ],
         machine.tried,
         backlog.terms,
     )
     fields = msgspec.structs.astuple(snapshot)
-    return sealed(msgspec.msgpack.encode(fields if backlog.terms else fields[:-1]))
+    return seal(msgspec.msgpack.encode(fields if backlog.terms else fields[:-1]))
 
 
-def load(data: bytes) -> Machine:
+def load(data: bytes) -> StateMachine:
     """Undo `dump`. Raises `ValueError` for damaged data, and `BrokerRefused` for a newer version."""
     try:
-        snapshot = msgspec.msgpack.decode(opened(data), type=_Snapshot)
+        snapshot = msgspec.msgpack.decode(unseal(data), type=_Snapshot)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error
-    machine = Machine(snapshot.limits)
+    machine = StateMachine(snapshot.limits)
     machine.epoch = snapshot.epoch
     machine.tried = snapshot.tried
     for counter, value in zip(_COUNTERS, snapshot.counters, strict=True):
         setattr(machine, counter, value)
     backlog = machine.backlog
-    waiting = unpacked(snapshot.waiting)
+    waiting = unpack_int64s(snapshot.waiting)
     backlog.parked = snapshot.parked
     backlog.scanned = snapshot.scanned
-    backlog.starts = snapshot.starts
+    backlog.log_starts = snapshot.starts
     backlog.terms = snapshot.terms
-    for name, count, busy, locked in snapshot.keys:
-        backlog.keys[name] = Key(name, waiting[backlog.waiting : backlog.waiting + count], busy, False, locked)
+    for key_hash, count, leased, is_locked in snapshot.keys:
+        backlog.keys[key_hash] = KeyState(
+            key_hash, waiting[backlog.waiting : backlog.waiting + count], leased, False, is_locked
+        )
         backlog.waiting += count
-    if not all(name in backlog.keys and backlog.keys[name].waiting for name in snapshot.ring):
+    if not all(key_hash in backlog.keys and backlog.keys[key_hash].waiting for key_hash in snapshot.ring):
         raise ValueError("a key without messages has a turn")
-    backlog.ring = deque(backlog.keys[name] for name in snapshot.ring)
-    for key in backlog.ring:
-        key.queued = True
-    for number, addresses, names, until, began, kind in snapshot.leases:
-        keys = tuple([backlog.keys.get(name) or Key(name, array("q")) for name in unpacked(names)])
-        machine.leases[number] = Lease(unpacked(addresses), keys, until, began, kind)
+    backlog.ready_keys = deque(backlog.keys[key_hash] for key_hash in snapshot.ring)
+    for key in backlog.ready_keys:
+        key.is_queued = True
+    for lease_id, addresses, key_hashes, until, began, kind in snapshot.leases:
+        keys = tuple(
+            [backlog.keys.get(key_hash) or KeyState(key_hash, array("q")) for key_hash in unpack_int64s(key_hashes)]
+        )
+        machine.leases[lease_id] = Lease(unpack_int64s(addresses), keys, until, began, kind)
     machine.reset_timers()
     return machine

@@ -1,10 +1,15 @@
-"""A `Reader` as the `Source` of a subscriber.
+"""Adapts the shared `SharedReader` to the runtime, as the `Source` of a subscriber to `Shared(..)`.
 
-The runtime keeps the retry of an ordered message in its lane. Unless the pause is very short, the source takes it from
-there with the messages behind it, and stores the pause. So waiting keys cost no process any room, and survive it.
+The runtime keeps the retry of an ordered message in its *lane*, the fetched deliveries of its key. Unless the delay is
+very short, the source takes it from there with the messages behind it, releases them, and stores the delay in the
+group's journal. So waiting keys use no capacity of any process, and survive its end.
 
-If no key is free, the source continues the keys that it holds, which fills its batches. It gives such messages back if
-it has lost or returned others meanwhile, because those may be earlier ones of the same keys.
+If no key is free, the source *follows* the keys that it has locked: it claims more of their messages, which fills its
+batches. It releases these if it has lost or released others meanwhile, because those may be earlier ones of the same
+keys.
+
+A message whose lease has expired is a *suspect*: it may have crashed its process. `brokerkit.leases.suspects` has the
+rules.
 """
 
 from __future__ import annotations
@@ -18,11 +23,11 @@ from functools import cached_property, partial
 from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
-from streamfw.brokerkit.leases.source import pause_without_worker
-from streamfw.brokerkit.leases.suspects import Isolation, leading
+from streamfw.brokerkit.leases.source import delay_without_worker
+from streamfw.brokerkit.leases.suspects import RowIsolation, count_deliverable
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, is_condemned, names
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.logs import Logs, SharedDelivery
 from streamfw.contracts.store.journals import JournalStore
@@ -31,35 +36,35 @@ from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
 from streamfw.message import Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Release, Retry
 
-from .leases import VOID, Leases
+from .leases import VOID_CLAIM, SourceLeases
 from .options import Shared
-from .presence import Presence
-from .reader import Reader, micros
-from .requests import Finish, Note, Request, Return
+from .presence import PresenceReporter
+from .reader import SharedReader, to_micros
+from .requests import Finish, Request, Return, SetAttempts
 
 log = logging.getLogger("streamfw.shared")
 
-RUN: Final = 100  # messages of an ordered key per claim, unless a batch is larger
-_SHORT: Final = 0.02  # seconds that a retry stays in its lane, and that a claim waits for a free key
+MAX_MESSAGES_PER_KEY: Final = 100  # in one ordered claim, unless a batch is larger
+_SHORT_WAIT_SECONDS: Final = 0.02  # how long a retry stays in its lane, and a claim waits for a free key
 
 
-class SharedSources(Logs, Connection):
+class SharedLogConnection(Logs, Connection):
     """The base of a connection whose logs can be shared. Its `open` and `close` call these methods."""
 
     @cached_property
     def shared_sources(self) -> list[SharedSource]:
-        """The open ones."""
+        """The open sources of this connection."""
         return []
 
     async def open_shared(self, subscription: Subscription) -> SharedSource:
         """Open a subscription to a `Shared`."""
         shared = cast(Shared, subscription.source)
         store = shared.journals(self)
-        opened = await self.open_log(shared.log, subscription)
-        reader = await Reader.open(opened, store, subscription.group, supervisor_of(self))
+        readable_log = await self.open_log(shared.log, subscription)
+        reader = await SharedReader.open(readable_log, store, subscription.group, supervisor_of(self))
         source = SharedSource(self, reader, subscription, term_of(shared.lease))
         try:
-            await source.presence.begin()
+            await source.presence.start()
         except BaseException:
             await source.close()
             raise
@@ -69,51 +74,56 @@ class SharedSources(Logs, Connection):
         """Create the journal of a `Shared` with its first position, without becoming a member of the group."""
         shared = cast(Shared, subscription.source)
         async with shared.connect_store() if shared.store else nullcontext(JournalStore.of(self)) as store:
-            reader = await Reader.open(await self.open_log(shared.log, subscription), store, subscription.group)
+            reader = await SharedReader.open(await self.open_log(shared.log, subscription), store, subscription.group)
             await reader.close()
 
     async def close_shared(self) -> None:
-        """Close all of them."""
+        """Close all open sources of this connection."""
         await asyncio.gather(*[source.close() for source in self.shared_sources])
 
 
 class SharedSource(Source):
-    """See `Source`."""
+    """The `Source` of one subscription to a `Shared`. Its deliveries are leased in the group's journal."""
 
     knows_backlog = True
 
-    def __init__(self, host: SharedSources, reader: Reader, subscription: Subscription, lease: float) -> None:
-        self._host = host
+    def __init__(
+        self, connection: SharedLogConnection, reader: SharedReader, subscription: Subscription, lease_seconds: float
+    ) -> None:
+        self._connection = connection
         self.reader = reader
         self.subscription = subscription
-        self._lease = lease
+        self._lease_seconds = lease_seconds
         self.name = subscription.name
         if reader.replica.journal.poll < math.inf:
             self.longest_poll = reader.replica.journal.poll
         self._loop = asyncio.get_running_loop()
-        self._changed = Signal()
-        self._leases = Leases(reader, subscription, lease, self.wake)
+        self._changed = Signal()  # set when deliveries are settled or lost, or a worker is idle
+        self._leases = SourceLeases(reader, subscription, lease_seconds, self.wake)
         self._leases.renewer.start(supervisor_of(self))
-        self._out = self._leases.out
-        self.presence = Presence(reader, lease, supervisor_of(self))
-        self._isolation = Isolation(self, subscription, self._out, self._leases, self._wait)
-        self._hands = subscription.workers * (subscription.batch or 1)
-        self._run = max(RUN, subscription.batch or 0) if subscription.ordered_by else 0
-        self._burying = Trouble(log, f"{subscription!r}: publishing a dead letter")
-        self._buried_until = 0.0
-        self._claimed_at = 0.0
-        self._caught_up = False
-        self._retries: set[int] = set()
-        self._put_back_soon: asyncio.TimerHandle | None = None
-        self._follow_soon: asyncio.TimerHandle | None = None
-        reader.replica.on_change.append(self._follow_later)
-        self._cautious = False
-        self._stopped = False
-        self._closed = False
-        self._repeating = False
-        self._for_room = False
-        host.shared_sources.append(self)
-        subscription.pump.on_crowded = lambda: self._put_back_later(for_room=True)
+        self._in_flight = self._leases.in_flight
+        self.presence = PresenceReporter(reader, lease_seconds, supervisor_of(self))
+        # Runs suspects alone.
+        self._isolation = RowIsolation(self, subscription, self._in_flight, self._leases, self._wait)
+        # Messages that all workers can handle at once.
+        self._worker_capacity = subscription.workers * (subscription.batch or 1)
+        # The most messages of one key in a claim; 0 if unordered.
+        self._run_length = max(MAX_MESSAGES_PER_KEY, subscription.batch or 0) if subscription.ordered_by else 0
+        self._dead_letter_trouble = Trouble(log, f"{subscription!r}: publishing a dead letter")
+        self._dead_letter_trouble_until = 0.0  # health reports a refused dead letter until then
+        self._claimed_at = 0.0  # the loop's time of the last claim
+        self._is_caught_up = False  # the last claim left nothing to claim
+        self._retry_addresses: set[int] = set()  # of deliveries that may wait in their lanes for a retry
+        self._release_timer: asyncio.TimerHandle | None = None  # runs `_release_waiting`
+        self._follow_timer: asyncio.TimerHandle | None = None  # runs `_follow_locked_keys`
+        reader.replica.on_change.append(self._schedule_follow)
+        self._in_crash_recovery = False  # the last claim had messages whose lease had expired before
+        self._stopped = False  # no more is fetched
+        self._closed = False  # `close` has been called
+        self._settle_is_unconfirmed = False  # the last `settle` has not succeeded, but may have been stored
+        self._release_for_capacity = False  # the pump is full, and has asked to release waiting deliveries
+        connection.shared_sources.append(self)
+        subscription.pump.on_crowded = lambda: self._schedule_release(for_room=True)
 
     @property
     def pump(self) -> PumpControl:
@@ -121,8 +131,8 @@ class SharedSource(Source):
         return self.subscription.pump
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """See `Neighbour.wake`."""
-        self._isolation.settled()
+        """Wake a `fetch` that waits for a settlement. See `Neighbour.wake`; the arguments are not needed here."""
+        self._isolation.end_if_settled()
         self._changed.set()
 
     async def _wait(self, until: float) -> None:
@@ -135,7 +145,7 @@ class SharedSource(Source):
         isolation = self._isolation
         while not self._stopped:
             if isolation.current is not None:
-                await isolation.wait_over()
+                await isolation.wait_until_over()
             elif suspects := isolation.waiting:
                 if delivered := await isolation.deliver():
                     return delivered
@@ -146,196 +156,235 @@ class SharedSource(Source):
         return ()
 
     async def _claim(self, limit: int, max_bytes: int) -> Sequence[SharedDelivery]:
-        if self._cautious:
-            if self._idle_hands <= 0:
+        """Claim the next batch, preferring free keys to followed ones. Return nothing if `fetch` must decide again."""
+        if self._in_crash_recovery:
+            if self._idle_capacity <= 0:
                 await self._changed.wait_for(1.0)
-            limit = max(1, min(limit, self._idle_hands))
-        elif self._caught_up and self.pump.defer_if_busy(known=True):
+            limit = max(1, min(limit, self._idle_capacity))
+        elif self._is_caught_up and self.pump.defer_if_busy(known=True):
             await self._leave_to_others()
             return ()
         leases = self._leases
-        self._follow_later()
-        receive = partial(self.reader.receive, limit, self._lease, run=self._run, max_bytes=max_bytes)
+        self._schedule_follow()
+        receive = partial(self.reader.receive, limit, self._lease_seconds, run=self._run_length, max_bytes=max_bytes)
         batch = await receive(wait=math.inf)
         losses = None
-        if not batch and (held := leases.followable(self._run)):
+        if not batch and (followed := leases.followable_keys(self._run_length)):
             losses = leases.losses
-            batch = await receive(follows=held)
+            batch = await receive(follows=followed)
         replica = self.reader.replica
         self._claimed_at = self._loop.time()
-        self._caught_up = replica.journal.poll < math.inf and len(batch) < limit and not replica.machine.ready
-        await self.presence.follow_log()
+        self._is_caught_up = (
+            replica.journal.poll < math.inf and len(batch) < limit and not replica.machine.has_claimable
+        )
+        await self.presence.report_if_log_changed()
         leases.check_if_due()
         if self._stopped or not batch or losses not in (None, leases.losses):
-            self.reader.release([one.receipt for one in batch])
+            self.reader.release([delivery.receipt for delivery in batch])
             return ()
-        if self._run:
-            for one in batch:
-                one.lane = one.key
+        if self._run_length:
+            for delivery in batch:
+                delivery.lane = delivery.key
         self._leases.add(batch)
-        self._cautious = any([one.recovered for one in batch])  # noqa: C419 - a list is faster
-        return await self._with_care(batch) if self._cautious else batch
+        self._in_crash_recovery = any([delivery.recovered for delivery in batch])  # noqa: C419 - a list is faster
+        return await self._apply_suspect_rules(batch) if self._in_crash_recovery else batch
 
     async def _leave_to_others(self) -> None:
         """Leave new messages to the other processes until a worker is idle."""
         self.pump.on_idle = self._changed.set
-        await self._changed.wait_for(pause_without_worker(self._loop.time() - self._claimed_at))
+        await self._changed.wait_for(delay_without_worker(self._loop.time() - self._claimed_at))
 
     @property
-    def _idle_hands(self) -> int:
-        """Messages that wait for a retry or a limit need no worker."""
-        return self._hands - len(self._out.rows) + self.pump.held[0]
+    def _idle_capacity(self) -> int:
+        """The number of further messages that workers could start now.
 
-    def _follow_later(self) -> None:
-        if self._run and self._follow_soon is None and self._out.rows:
-            self._follow_soon = self._loop.call_later(_SHORT, self._follow)
+        Those that wait for a retry or a limit need none.
+        """
+        return self._worker_capacity - len(self._in_flight.rows) + self.pump.held[0]
 
-    def _follow(self) -> None:
-        """End a wait for free keys if held ones have more messages."""
-        self._follow_soon = None
+    def _schedule_follow(self) -> None:
+        if self._run_length and self._follow_timer is None and self._in_flight.rows:
+            self._follow_timer = self._loop.call_later(_SHORT_WAIT_SECONDS, self._follow_locked_keys)
+
+    def _follow_locked_keys(self) -> None:
+        """Interrupt a wait for free keys if the keys that this source has locked have more messages."""
+        self._follow_timer = None
         replica = self.reader.replica
-        idle = replica.receivers and not (replica.busy or replica.paused or replica.machine.backlog.ring)
-        if idle and not (self._cautious or self.reader.limit_reached) and self._leases.followable(self._run):
+        is_waiting = replica.receivers and not (replica.busy or replica.paused or replica.machine.backlog.ready_keys)
+        if (
+            is_waiting
+            and not (self._in_crash_recovery or self.reader.limit_reached)
+            and self._leases.followable_keys(self._run_length)
+        ):
             self.reader.interrupt()
 
-    async def _with_care(self, batch: list[SharedDelivery]) -> Sequence[SharedDelivery]:
-        """Apply the rules of `suspects` to a claim with messages whose process may have died."""
+    async def _apply_suspect_rules(self, batch: list[SharedDelivery]) -> Sequence[SharedDelivery]:
+        """Apply the rules of `has_suspects` to a claim with messages whose process may have died.
+
+        Return the deliveries that can run now. The others are dead-lettered, released, or set aside to run alone.
+        """
         attempts = self.subscription.attempts
-        if dead := {one.id: one for one in batch if is_condemned(one.recovered, one.attempt, attempts)}:
-            self._release([one for one in batch if one.id not in dead])
-            for one in dead.values():
-                await self._bury(one)
+        if condemned := {
+            delivery.id: delivery for delivery in batch if is_condemned(delivery.recovered, delivery.attempt, attempts)
+        }:
+            self._release([delivery for delivery in batch if delivery.id not in condemned])
+            for delivery in condemned.values():
+                await self._dead_letter(delivery)
             return ()
-        room = self._idle_hands + len(batch)
-        count, suspects = leading(batch, self._hands, room)
+        capacity = self._idle_capacity + len(batch)
+        count, has_suspects = count_deliverable(batch, self._worker_capacity, capacity)
         self._release(batch[count:])
-        if not suspects:
+        if not has_suspects:
             return batch[:count]
         self._isolation.waiting = batch[:count]
-        self._isolation.recovered = max(one.recovered for one in batch[:count])
+        self._isolation.recovered = max(delivery.recovered for delivery in batch[:count])
         return ()
 
-    async def _bury(self, one: SharedDelivery) -> None:
-        """End a message that has killed its process. If its letter is refused, it pauses and holds its key."""
+    async def _dead_letter(self, delivery: SharedDelivery) -> None:
+        """Dead-letter a message that has killed its process.
+
+        If that is refused, the message is delayed and blocks its key.
+        """
         target = self.subscription.dead_letter
         group = self.subscription.group
         reason = cause_of_death(self.subscription.attempts)
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
         try:
-            outcome = await self.pump.ending(one, outcome)
+            outcome = await self.pump.ending(delivery, outcome)
         except BrokerError as error:
             errors.append(error)
         if target is not None and not errors:
-            origin = (self.name, group, one.attempt, one.origin_headers())
-            headers = dead_letter_headers(one.headers, reason, PROCESS_DIED, *origin, outcome.details, target)
-            letter = Outgoing(
-                name=target, body=one.body, message_id=one.message_id, key=one.key, headers=headers, stored=True
+            origin = (self.name, group, delivery.attempt, delivery.origin_headers())
+            headers = dead_letter_headers(delivery.headers, reason, PROCESS_DIED, *origin, outcome.details, target)
+            dead_letter = Outgoing(
+                name=target,
+                body=delivery.body,
+                message_id=delivery.message_id,
+                key=delivery.key,
+                headers=headers,
+                stored=True,
             )
-            errors = [refusal for refusal in await self._host.publish([letter]) if refusal is not None]
-        self._out.lose([one])
+            errors = [refusal for refusal in await self._connection.publish([dead_letter]) if refusal is not None]
+        self._in_flight.lose([delivery])
         if errors:
-            self._burying.failed(errors[0])
-            self._buried_until = self._loop.time() + 2 * self._lease  # another process may try next
-            self.reader.replica.post([Return(one.claim.token, [one.id], micros(self._lease))])
+            self._dead_letter_trouble.failed(errors[0])
+            # Another process may try next.
+            self._dead_letter_trouble_until = self._loop.time() + 2 * self._lease_seconds
+            self.reader.replica.post([Return(delivery.claim.token, [delivery.id], to_micros(self._lease_seconds))])
             return
-        self._burying.worked()
-        self.reader.replica.post([Finish(one.claim.token, [one.id])])
+        self._dead_letter_trouble.worked()
+        self.reader.replica.post([Finish(delivery.claim.token, [delivery.id])])
         self.pump.ended(Drop() if target is None else outcome, 1)
-        end = "discarded, because dead_letter=None" if target is None else f"moved to {target!r}"
-        log.error("%r: message %s is %s: %s", self.subscription, names([one.message_id]), end, reason)
+        result = "discarded, because dead_letter=None" if target is None else f"moved to {target!r}"
+        log.error("%r: message %s is %s: %s", self.subscription, format_ids([delivery.message_id]), result, reason)
 
     def _release(self, deliveries: Sequence[SharedDelivery]) -> None:
-        self.reader.release([one.receipt for one in self._leases.give_up(deliveries)])
+        self.reader.release([delivery.receipt for delivery in self._leases.mark_lost(deliveries)])
 
     # -- settling
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         finished: dict[int, list[int]] = {}
-        returned: dict[tuple[int, int, bool], list[int]] = {}
+        # By claim, delay in microseconds, and whether the attempt counts.
+        released: dict[tuple[int, int, bool], list[int]] = {}
         deliveries = cast("list[SharedDelivery]", [settlement.delivery for settlement in settlements])
-        for one, settlement in zip(deliveries, settlements, strict=True):
+        for delivery, settlement in zip(deliveries, settlements, strict=True):
             outcome = settlement.outcome
-            claim = one.claim.token
+            claim = delivery.claim.token
             if outcome is ACK or (isinstance(outcome, Ack | Drop)):
                 if claim in finished:
-                    finished[claim].append(one.id)
+                    finished[claim].append(delivery.id)
                 else:
-                    finished[claim] = [one.id]
+                    finished[claim] = [delivery.id]
             elif isinstance(outcome, Retry):
-                returned.setdefault((claim, micros(outcome.after or 0.0), outcome.counted), []).append(one.id)
+                released.setdefault((claim, to_micros(outcome.after or 0.0), outcome.counted), []).append(delivery.id)
             elif isinstance(outcome, Release):
-                returned.setdefault((claim, 0, False), []).append(one.id)
+                released.setdefault((claim, 0, False), []).append(delivery.id)
             else:
                 raise Unsupported(f"a shared reader cannot settle with {outcome!r}")
-        late = {(VOID.token, address) for address in finished.pop(VOID.token, ())}
+        lost_receipts = {(VOID_CLAIM.token, address) for address in finished.pop(VOID_CLAIM.token, ())}
         requests: list[Request] = [
-            Return(claim, some, pause, counted) for (claim, pause, counted), some in returned.items()
+            Return(claim, addresses, delay, counted) for (claim, delay, counted), addresses in released.items()
         ]
-        requests += [Finish(claim, some) for claim, some in finished.items()]
-        repeating = self._repeating
-        self._repeating = True
+        requests += [Finish(claim, addresses) for claim, addresses in finished.items()]
+        is_repeat = self._settle_is_unconfirmed
+        self._settle_is_unconfirmed = True
         results = cast("list[list[int]]", await self.reader.replica.submit(requests))
-        self._repeating = False
-        self._out.remove([one.id for one in deliveries if not one.lost])
+        self._settle_is_unconfirmed = False
+        self._in_flight.remove([delivery.id for delivery in deliveries if not delivery.lost])
         self.wake()
-        if not repeating:  # otherwise the first try may have returned them
-            late |= {(claim, address) for (claim, _, _), some in zip(returned, results) for address in some}  # noqa: B905
-        if not late:
+        if not is_repeat:  # otherwise the first try may have released them
+            lost_receipts |= {
+                (claim, address)
+                for (claim, _, _), addresses in zip(released, results)  # noqa: B905
+                for address in addresses
+            }
+        if not lost_receipts:
             return ()
-        why = "its lease had ended, or its group was moved"
-        return [LeaseLost(one, why) for one in deliveries if one.receipt in late]
+        reason = "its lease had ended, or its group was moved"
+        return [LeaseLost(delivery, reason) for delivery in deliveries if delivery.receipt in lost_receipts]
 
     def note_attempt(self, delivery: Delivery) -> None:
-        one = cast(SharedDelivery, delivery)
-        self.reader.replica.post([Note(*one.receipt, one.attempt, 0)])
-        self._retries.add(one.id)
-        self._put_back_later()
+        """Store the attempt of a delivery that the runtime retries in its lane, and schedule its release."""
+        shared_delivery = cast(SharedDelivery, delivery)
+        self.reader.replica.post([SetAttempts(*shared_delivery.receipt, shared_delivery.attempt, 0)])
+        self._retry_addresses.add(shared_delivery.id)
+        self._schedule_release()
 
-    def _put_back_later(self, for_room: bool = False) -> None:
+    def _schedule_release(self, for_room: bool = False) -> None:
+        """Run `_release_waiting` shortly.
+
+        With `for_room`, it considers all in-flight deliveries, because the pump is full.
+        """
         if for_room:
-            self._for_room = True
-            self._retries.update([row.id for row in self._out.rows.values()])
-        if self._put_back_soon is None:
-            self._put_back_soon = self._loop.call_later(_SHORT, self._put_back)
+            self._release_for_capacity = True
+            self._retry_addresses.update([row.id for row in self._in_flight.rows.values()])
+        if self._release_timer is None:
+            self._release_timer = self._loop.call_later(_SHORT_WAIT_SECONDS, self._release_waiting)
 
-    def _put_back(self) -> None:
-        if self._put_back_soon is not None:
-            self._put_back_soon.cancel()
+    def _release_waiting(self) -> None:
+        """Take waiting retries and the deliveries behind them from the pump, and release them with their remaining
+        delay.
+        """
+        if self._release_timer is not None:
+            self._release_timer.cancel()
         pump = self.pump
-        retries = self._retries
-        self._retries = set()
-        self._put_back_soon = None
-        for_room = self._for_room and not self._stopped
-        self._for_room = False
+        retries = self._retry_addresses
+        self._retry_addresses = set()
+        self._release_timer = None
+        for_room = self._release_for_capacity and not self._stopped
+        self._release_for_capacity = False
         if not retries:
             return
         behind = []
-        for waiting in pump.take_waiting(lambda one: cast(SharedDelivery, one).id in retries, for_room):
-            one = cast(SharedDelivery, waiting.delivery)
+        for waiting in pump.take_waiting(lambda delivery: cast(SharedDelivery, delivery).id in retries, for_room):
+            delivery = cast(SharedDelivery, waiting.delivery)
             if not waiting.seconds:
-                behind.append(one)
-            elif self._out.lose([one]):
-                pause = Return(one.claim.token, [one.id], micros(waiting.seconds), False, waiting.holds_key)
-                self.reader.replica.post([pause])
+                behind.append(delivery)
+            elif self._in_flight.lose([delivery]):
+                request = Return(
+                    delivery.claim.token, [delivery.id], to_micros(waiting.seconds), False, waiting.holds_key
+                )
+                self.reader.replica.post([request])
         self._release(behind)
         self.wake()
 
-    # -- the rest
+    # -- seeking, stopping and health
 
     async def seek(self, to: Position) -> None:
         """See `Source.seek`. It moves all processes of the group."""
         await self.reader.seek(to)
 
     async def reopen(self) -> None:
-        await self.reader.scanner.look()
+        await self.reader.scanner.poll_now()
 
     async def stop(self) -> None:
         self._stopped = True
         self.reader.stop()
         self._isolation.stop()
-        self._retries.update([row.id for row in self._out.rows.values()])
-        self._put_back()
+        self._retry_addresses.update([row.id for row in self._in_flight.rows.values()])
+        self._release_waiting()
         self._changed.set()
 
     async def flush(self, deadline: float) -> None:
@@ -347,8 +396,8 @@ class SharedSource(Source):
         self._closed = True
         await self.stop()
         self._isolation.close()
-        self._host.shared_sources.remove(self)
-        self._release(list(self._out.rows.values()))
+        self._connection.shared_sources.remove(self)
+        self._release(list(self._in_flight.rows.values()))
         await self._leases.renewer.close()
         try:
             await self.presence.close()
@@ -357,19 +406,21 @@ class SharedSource(Source):
 
     def health(self) -> Health:
         reader = self.reader
-        burying = self._burying.text if self._loop.time() < self._buried_until else ""
+        dead_letter_problem = (
+            self._dead_letter_trouble.text if self._loop.time() < self._dead_letter_trouble_until else ""
+        )
         if self._closed:
             return Health(False, "closed")
         if (error := reader.scanner.error) is not None:
             return Health.of_error(error)
-        if problem := reader.replica.problem or reader.scanner.survey.problem or burying:
+        if problem := reader.replica.problem or reader.scanner.survey.problem or dead_letter_problem:
             return Health(False, problem, "blocked")
         if (renewing := self._leases.renewer.trouble).text:
             return Health(False, renewing.text, renewing.state)
         if limit := reader.limit_reached:
             machine = reader.replica.machine
             text = f"the group has reached its limit {limit}={getattr(machine.backlog.limits, limit):,}"
-            return Health(machine.ready or bool(self._out.rows), text, "limited")
+            return Health(machine.has_claimable or bool(self._in_flight.rows), text, "limited")
         return Health(True, "paused", "paused") if reader.replica.paused else Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
@@ -383,12 +434,15 @@ class SharedSource(Source):
         machine = self.reader.replica.machine
         parked = list(machine.backlog.parked.values())
         return {
-            "lag": machine.backlog.waiting + sum(one.count for one in parked) + scanner.unscanned + machine.leased,
-            "open": len(self._out.rows),
+            "lag": machine.backlog.waiting
+            + sum(parked_key.count for parked_key in parked)
+            + scanner.unscanned
+            + machine.leased,
+            "open": len(self._in_flight.rows),
             "partitions": len(scanner.survey.bounds),
             "leased": machine.leased,
             "keys": len(machine.backlog.keys),
             "parked_keys": len(parked),
-            "gone": scanner.gone,
+            "gone": scanner.dropped_count,
             "limit_reached": float(bool(self.reader.limit_reached)),
         }

@@ -1,4 +1,4 @@
-"""The names, attributes and tags of queues: defaults and validation."""
+"""Defaults and validation for the names, attributes and tags of SQS queues."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from .contracts import StoredQueue
-from .errors import SqsError, invalid, shown
+from .errors import SqsError, invalid_parameter, quote_value
 
 MIB: Final = 1 << 20
-LONGEST_LEASE: Final = 43_200
-KEEP: Final = "MessageRetentionPeriod"
-is_label: Final = re.compile(r"[\w-]{1,80}", re.ASCII).fullmatch
-is_name: Final = re.compile(r"[\w-]{1,80}|[\w-]{1,75}\.fifo", re.ASCII).fullmatch
+MAX_VISIBILITY_SECONDS: Final = 43_200
+RETENTION_ATTRIBUTE: Final = "MessageRetentionPeriod"
+is_valid_label: Final = re.compile(r"[\w-]{1,80}", re.ASCII).fullmatch
+is_queue_name: Final = re.compile(r"[\w-]{1,80}|[\w-]{1,75}\.fifo", re.ASCII).fullmatch
 _ARN: Final = re.compile(r"arn:[\w-]+:sqs:[\w-]*:\w*:([\w.-]+)", re.ASCII)
 
 _RANGES: Final = {
     "DelaySeconds": (0, 900),
     "MaximumMessageSize": (1024, MIB),
-    KEEP: (60, 1_209_600),
+    RETENTION_ATTRIBUTE: (60, 1_209_600),
     "ReceiveMessageWaitTimeSeconds": (0, 20),
-    "VisibilityTimeout": (0, LONGEST_LEASE),
+    "VisibilityTimeout": (0, MAX_VISIBILITY_SECONDS),
     "KmsDataKeyReusePeriodSeconds": (60, 86_400),
 }
 _CHOICES: Final = {
@@ -33,8 +33,8 @@ _CHOICES: Final = {
     "DeduplicationScope": ("queue", "messageGroup"),
     "FifoThroughputLimit": ("perQueue", "perMessageGroupId"),
 }
-_TEXTS: Final = ("Policy", "RedrivePolicy", "RedriveAllowPolicy", "KmsMasterKeyId")
-SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXTS})
+_TEXT_ATTRIBUTES: Final = ("Policy", "RedrivePolicy", "RedriveAllowPolicy", "KmsMasterKeyId")
+SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
 DEFAULTS: Final = {
     "DelaySeconds": "0",
     "MaximumMessageSize": str(MIB),
@@ -50,12 +50,12 @@ FIFO_DEFAULTS: Final = {
 }
 
 
-class _Redrive(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
+class _RedrivePolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
     dead_letter_target_arn: str
     max_receive_count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 10
 
 
-class _Allowed(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
+class _RedriveAllowPolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
     redrive_permission: Literal["allowAll", "denyAll", "byQueue"]
     source_queue_arns: Annotated[list[str], msgspec.Meta(max_length=10)] | None = None
 
@@ -65,53 +65,56 @@ class _Allowed(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_
             raise ValueError("sourceQueueArns is needed with byQueue, and only with it")
 
 
-class _Policy(msgspec.Struct, rename="pascal"):
+class _AccessPolicy(msgspec.Struct, rename="pascal"):
     statement: list[dict[str, object]] | dict[str, object] = []
 
 
-def name_in(parameter: str, arn: str) -> str:
-    """Return the queue of an ARN. Its region and account are ignored."""
-    if found := _ARN.fullmatch(arn):
-        return found[1]
-    raise invalid(parameter, arn, "The ARN of a queue is needed, as in arn:aws:sqs:us-east-1:000000000000:jobs")
+def queue_name_in_arn(parameter: str, arn: str) -> str:
+    """Return the queue's name in an ARN, or raise an error about `parameter`. Region and account are ignored."""
+    if match := _ARN.fullmatch(arn):
+        return match[1]
+    raise invalid_parameter(
+        parameter, arn, "The ARN of a queue is needed, as in arn:aws:sqs:us-east-1:000000000000:jobs"
+    )
 
 
-def unknown(name: str, hint: str = "") -> SqsError:
+def unknown_attribute(name: str, hint: str = "") -> SqsError:
     """Return the error for a wrong name of an attribute."""
-    return SqsError("InvalidAttributeName", f"Unknown Attribute {shown(name)}.{hint}")
+    return SqsError("InvalidAttributeName", f"Unknown Attribute {quote_value(name)}.{hint}")
 
 
-def _wrong(name: str, reason: object) -> SqsError:
+def _invalid_value(name: str, reason: object) -> SqsError:
     return SqsError("InvalidAttributeValue", f"Invalid value for the parameter {name}. Reason: {reason}.")
 
 
-def checked(given: Mapping[str, str], fifo: bool) -> dict[str, str]:
-    """Return attributes in their normal form. An empty value removes an attribute."""
-    found = {}
-    for name, value in given.items():
+def normalize(attributes: Mapping[str, str], is_fifo: bool) -> dict[str, str]:
+    """Validate attributes, and return them in their normal form. An empty value later removes an attribute."""
+    normalized = {}
+    for name, value in attributes.items():
         if name not in SETTABLE:
-            raise unknown(name)
-        if name in FIFO_DEFAULTS and not fifo:
-            raise unknown(name, " Only FIFO queues have it.")
-        found[name] = _normal(name, value)
-    if found.get("FifoQueue") == "false":
-        raise _wrong("FifoQueue", "The type of a queue cannot be changed")
-    return found
+            raise unknown_attribute(name)
+        if name in FIFO_DEFAULTS and not is_fifo:
+            raise unknown_attribute(name, " Only FIFO queues have it.")
+        normalized[name] = _normalize_value(name, value)
+    if normalized.get("FifoQueue") == "false":
+        raise _invalid_value("FifoQueue", "The type of a queue cannot be changed")
+    return normalized
 
 
-def _normal(name: str, value: str) -> str:
+def _normalize_value(name: str, value: str) -> str:
+    """Return an attribute's value as it is stored and shown, or raise `SqsError`."""
     if name in _RANGES:
-        least, most = _RANGES[name]
-        if not (re.fullmatch(r"[0-9]{1,10}", value) and least <= int(value) <= most):
-            raise _wrong(name, f"{shown(value)} is not a whole number from {least} to {most}")
+        minimum, maximum = _RANGES[name]
+        if not (re.fullmatch(r"[0-9]{1,10}", value) and minimum <= int(value) <= maximum):
+            raise _invalid_value(name, f"{quote_value(value)} is not a whole number from {minimum} to {maximum}")
         return str(int(value))
     if name in _CHOICES:
         for choice in _CHOICES[name]:
             if choice.lower() == value.lower():
                 return choice
-        raise _wrong(name, f"{shown(value)} is neither {' nor '.join(_CHOICES[name])}")
+        raise _invalid_value(name, f"{quote_value(value)} is neither {' nor '.join(_CHOICES[name])}")
     if len(value) > 20_480:
-        raise _wrong(name, "It is longer than 20,480 characters")
+        raise _invalid_value(name, "It is longer than 20,480 characters")
     if not value or name == "KmsMasterKeyId":
         return value
     try:
@@ -119,53 +122,65 @@ def _normal(name: str, value: str) -> str:
             statements(value)
             return msgspec.json.encode(msgspec.json.decode(value)).decode()
         if name == "RedriveAllowPolicy":
-            allowed = msgspec.json.decode(value, type=_Allowed)
+            allowed = msgspec.json.decode(value, type=_RedriveAllowPolicy)
             for arn in allowed.source_queue_arns or ():
-                name_in(name, arn)
+                queue_name_in_arn(name, arn)
             return msgspec.json.encode(allowed).decode()
-        redrive = msgspec.json.decode(value, type=_Redrive, strict=False)
-        name_in(name, redrive.dead_letter_target_arn)
+        redrive = msgspec.json.decode(value, type=_RedrivePolicy, strict=False)
+        queue_name_in_arn(name, redrive.dead_letter_target_arn)
         return msgspec.json.encode(redrive).decode()
     except (msgspec.DecodeError, RecursionError) as error:
-        raise (_wrong(name, error) if name == "Policy" else invalid(name, value, str(error))) from None
+        raise (
+            _invalid_value(name, error) if name == "Policy" else invalid_parameter(name, value, str(error))
+        ) from None
 
 
-def merged(old: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
-    """Return the attributes to store. The retention belongs to the log."""
-    new = {name: value for name, value in (old | changes).items() if value and name != KEEP}
-    if new.get("FifoThroughputLimit") == "perMessageGroupId" and new["DeduplicationScope"] != "messageGroup":
-        raise _wrong("FifoThroughputLimit", "perMessageGroupId needs the DeduplicationScope messageGroup")
+def merge(current: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
+    """Apply changes to the current attributes, and return those to store.
+
+    The retention is stored with the log instead.
+    """
+    result = {name: value for name, value in (current | changes).items() if value and name != RETENTION_ATTRIBUTE}
+    if result.get("FifoThroughputLimit") == "perMessageGroupId" and result["DeduplicationScope"] != "messageGroup":
+        raise _invalid_value("FifoThroughputLimit", "perMessageGroupId needs the DeduplicationScope messageGroup")
     if changes.get("KmsMasterKeyId") and changes.get("SqsManagedSseEnabled") == "true":
-        raise _wrong("SqsManagedSseEnabled", "A queue has either this or a KmsMasterKeyId")
-    return new
+        raise _invalid_value("SqsManagedSseEnabled", "A queue has either this or a KmsMasterKeyId")
+    return result
 
 
-def of(queue: StoredQueue) -> dict[str, str]:
+def of_queue(queue: StoredQueue) -> dict[str, str]:
     """Return the settable attributes of a queue."""
-    return queue.definition.attributes | {KEEP: str(int(min(queue.keep, _RANGES[KEEP][1])))}
+    return queue.definition.attributes | {
+        RETENTION_ATTRIBUTE: str(int(min(queue.keep, _RANGES[RETENTION_ATTRIBUTE][1])))
+    }
 
 
 def statements(policy: str) -> list[dict[str, object]]:
     """Return the statements of a policy."""
-    found = msgspec.json.decode(policy, type=_Policy).statement
-    return found if isinstance(found, list) else [found]
+    one_or_many = msgspec.json.decode(policy, type=_AccessPolicy).statement
+    return one_or_many if isinstance(one_or_many, list) else [one_or_many]
 
 
-def takes_letters(target: StoredQueue, source: str) -> bool:
+def accepts_dead_letters(target: StoredQueue, source: str) -> bool:
     """Return True if a queue may be the dead-letter queue of `source`."""
     if not (policy := target.definition.attributes.get("RedriveAllowPolicy")):
         return True
-    allowed = msgspec.json.decode(policy, type=_Allowed)
+    allowed = msgspec.json.decode(policy, type=_RedriveAllowPolicy)
     return allowed.redrive_permission == "allowAll" or any(
         arn.endswith(f":{source}") for arn in allowed.source_queue_arns or ()
     )
 
 
-def checked_tags(tags: dict[str, str]) -> dict[str, str]:
-    """Return all tags of a queue, or raise."""
+def validate_tags(tags: dict[str, str]) -> dict[str, str]:
+    """Return the tags unchanged, or raise `SqsError`.
+
+    They must be all tags of the queue, since their number is limited.
+    """
     if len(tags) > 50:
-        raise invalid("Tags", len(tags), "A queue has at most 50 tags")
+        raise invalid_parameter("Tags", len(tags), "A queue has at most 50 tags")
     for key, value in tags.items():
         if not 1 <= len(key) <= 128 or len(value) > 256 or key.lower().startswith("aws:"):
-            raise invalid("Tags", key, "A key has 1 to 128 characters and no prefix aws:, and a value at most 256")
+            raise invalid_parameter(
+                "Tags", key, "A key has 1 to 128 characters and no prefix aws:, and a value at most 256"
+            )
     return tags

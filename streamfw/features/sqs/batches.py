@@ -1,18 +1,21 @@
-"""The rules that all batches share. A single request is a batch of one whose failure is raised."""
+"""The rules that all batch operations of SQS share.
+
+An operation on a single message is handled as a batch of one, whose failure is raised.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import TypeAlias
 
-from .attributes import is_label
-from .errors import SqsError, shown
-from .shapes import Entry
+from .attributes import is_valid_label
+from .errors import SqsError, quote_value
+from .shapes import MessageEntry
 
-Result: TypeAlias = dict[str, str] | SqsError
+EntryResult: TypeAlias = dict[str, str] | SqsError  # the fields of one entry's response, or its error
 
 
-def check_batch(entries: Sequence[Entry]) -> None:
+def check_batch(entries: Sequence[MessageEntry]) -> None:
     """Check the number and the ids of entries."""
     if not entries:
         raise SqsError("EmptyBatchRequest", "There should be at least one entry in the request.")
@@ -20,15 +23,17 @@ def check_batch(entries: Sequence[Entry]) -> None:
         raise SqsError("TooManyEntriesInBatchRequest", f"A batch has at most 10 entries. You have sent {len(entries)}.")
     seen = set()
     for entry in entries:
-        if not is_label(entry.id):
-            raise SqsError("InvalidBatchEntryId", f"Id {shown(entry.id)} is not 1 to 80 letters, digits, '-' or '_'.")
+        if not is_valid_label(entry.id):
+            raise SqsError(
+                "InvalidBatchEntryId", f"Id {quote_value(entry.id)} is not 1 to 80 letters, digits, '-' or '_'."
+            )
         if entry.id in seen:
             raise SqsError("BatchEntryIdsNotDistinct", f"Id {entry.id} repeated.")
         seen.add(entry.id)
 
 
-def batch_answer(entries: Sequence[Entry], results: Sequence[Result]) -> object:
-    """Sort the results into successful and failed ones."""
+def batch_response(entries: Sequence[MessageEntry], results: Sequence[EntryResult]) -> object:
+    """Return the response to a batch, with the results sorted into successful and failed ones."""
     successful = []
     failed = []
     for entry, result in zip(entries, results, strict=True):
@@ -40,7 +45,7 @@ def batch_answer(entries: Sequence[Entry], results: Sequence[Result]) -> object:
     return {"Successful": successful, "Failed": failed}
 
 
-def single_answer(results: Sequence[Result]) -> object:
+def single_response(results: Sequence[EntryResult]) -> object:
     """Return or raise the only result."""
     if isinstance(results[0], SqsError):
         raise results[0]

@@ -1,4 +1,4 @@
-"""A common bound on the memory of large requests and answers."""
+"""Bounds the memory that the large requests and responses of an SQS server use together."""
 
 from __future__ import annotations
 
@@ -7,25 +7,31 @@ from typing import Final
 
 from .errors import SqsError
 
-SMALL: Final = 160 << 10  # bytes that need no share
-TOTAL: Final = 24 << 20
-_PATIENCE: Final = 30.0  # seconds
+UNBUDGETED_BYTES: Final = 160 << 10  # a request or response up to this size needs no reservation
+BUDGET_BYTES: Final = 24 << 20
+_TIMEOUT_SECONDS: Final = 30.0
 
 
 class Budget:
-    """Each task holds at most one share. Tasks are served in order, and one that is alone gets any size."""
+    """A budget of bytes, of which each task reserves at most one share.
+
+    Tasks are served in order. A task that is alone gets any size.
+    """
 
     def __init__(self) -> None:
-        self._shares: dict[object, int] = {}
-        self._turn = asyncio.Lock()
+        self._shares: dict[object, int] = {}  # bytes, by task
+        self._queue_lock = asyncio.Lock()
         self._freed = asyncio.Event()
 
-    async def take(self, size: int) -> None:
-        """Replace the share of this task, and wait until there is room. Raises `SqsError` if that takes too long."""
+    async def reserve(self, size: int) -> None:
+        """Replace this task's share by `size` bytes, and wait until they fit.
+
+        Raises `SqsError` if that takes too long.
+        """
         self.release()
         try:
-            async with asyncio.timeout(_PATIENCE), self._turn:
-                while self._shares and sum(self._shares.values()) + size > TOTAL:
+            async with asyncio.timeout(_TIMEOUT_SECONDS), self._queue_lock:
+                while self._shares and sum(self._shares.values()) + size > BUDGET_BYTES:
                     self._freed.clear()
                     await self._freed.wait()
                 self._shares[asyncio.current_task()] = size

@@ -1,4 +1,4 @@
-"""Bodies and attributes of messages: validation, digests, and their form in the log.
+"""Bodies and attributes of SQS messages: their validation, their digests, and how they are stored in the log.
 
 An attribute is a header of the same name. Everything else that SQS knows of a message is in one further header, whose
 name is forbidden for attributes. A plain message has no headers.
@@ -19,171 +19,200 @@ from streamfw.contracts.logs import ONLY_FOR
 from streamfw.errors import ArgumentError
 from streamfw.message import NO_HEADERS, Headers, Message
 
-from .errors import SqsError, invalid, missing
-from .shapes import Value
+from .errors import SqsError, invalid_parameter, missing_parameter
+from .shapes import AttributeValue
 
-EXTRAS: Final = "AWS.SQS"
-ENCODING: Final = "streamfw-body-encoding"
-TRACE: Final = "AWSTraceHeader"
+EXTRAS_HEADER: Final = "AWS.SQS"
+ENCODING_ATTRIBUTE: Final = "streamfw-body-encoding"
+TRACE_ATTRIBUTE: Final = "AWSTraceHeader"
 
-_forbidden: Final = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]").search
-_is_name: Final = re.compile(r"(?!aws\.|amazon\.)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.I).fullmatch
-_is_type: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?").fullmatch
+# Characters that XML 1.0 does not allow.
+_find_forbidden: Final = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]").search
+_is_attribute_name: Final = re.compile(r"(?!aws\.|amazon\.)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.I).fullmatch
+_is_data_type: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?").fullmatch
 _is_number: Final = re.compile(r"[+-]?(\d++\.?\d*+|\.\d++)([eE][+-]?\d{1,4})?", re.ASCII).fullmatch
 _is_id: Final = re.compile(r"[!-~]{1,128}").fullmatch
 
 
 class Extras(msgspec.Struct, omit_defaults=True, gc=False):
-    """The value of `EXTRAS`. `types` omits ``String``. The last four fields belong to dead letters."""
+    """What SQS knows of a message beside its attributes. It is stored as JSON in the header `EXTRAS_HEADER`."""
 
-    types: dict[str, str] = {}
-    deduplication: str | None = None
+    types: dict[str, str] = {}  # the data type of each attribute, unless it is ``String``
+    deduplication: str | None = None  # the deduplication id
     trace: str | None = None
+    # This field and the following ones belong to dead letters. The name of the queue that the message came from.
     source: str | None = None
-    sent: int | None = None
-    receives: int = 0
-    first_received: int | None = None
+    sent: int | None = None  # when it was first sent, in milliseconds since 1970
+    receives: int = 0  # its receives in earlier queues
+    first_received: int | None = None  # in milliseconds since 1970
 
 
 _NO_EXTRAS: Final = Extras()
 
 
-def digest(data: bytes) -> str:
+def md5_digest(data: bytes) -> str:
     """Return the checksum that clients verify."""
     return md5(data, usedforsecurity=False).hexdigest()
 
 
-def bytes_of(value: Value) -> bytes:
+def attribute_bytes(value: AttributeValue) -> bytes:
     """Return the value of an attribute."""
     return value.binary_value or (value.string_value or "").encode()
 
 
-def attributes_digest(values: Mapping[str, Value]) -> str:
+def attributes_digest(values: Mapping[str, AttributeValue]) -> str:
     """Return ``MD5OfMessageAttributes``."""
     parts: list[bytes] = []
     for name, value in sorted(values.items()):
-        marker = b"\2" if value.binary_value else b"\1"
-        for before, data in (b"", name.encode()), (b"", value.data_type.encode()), (marker, bytes_of(value)):
-            parts += before, len(data).to_bytes(4), data
-    return digest(b"".join(parts))
+        transport_type = b"\2" if value.binary_value else b"\1"
+        for prefix, data in (
+            (b"", name.encode()),
+            (b"", value.data_type.encode()),
+            (transport_type, attribute_bytes(value)),
+        ):
+            parts += prefix, len(data).to_bytes(4), data
+    return md5_digest(b"".join(parts))
 
 
-def attributes_size(values: Mapping[str, Value]) -> int:
+def attributes_size(values: Mapping[str, AttributeValue]) -> int:
     """Return the bytes that attributes add to the size of their message."""
-    return sum(len((name + value.data_type).encode()) + len(bytes_of(value)) for name, value in values.items())
+    return sum(len((name + value.data_type).encode()) + len(attribute_bytes(value)) for name, value in values.items())
 
 
 def check_id(parameter: str, value: str) -> None:
     """Check the id of a group, a deduplication or a receive."""
     if not _is_id(value):
-        raise invalid(parameter, value, "It needs 1 to 128 ASCII letters, digits or punctuation characters")
+        raise invalid_parameter(parameter, value, "It needs 1 to 128 ASCII letters, digits or punctuation characters")
 
 
 def check_body(text: str) -> None:
     """Allow only the characters of XML 1.0."""
     if not text:
-        raise missing("MessageBody")
-    if not text.isprintable() and (found := _forbidden(text)):
+        raise missing_parameter("MessageBody")
+    if not text.isprintable() and (match := _find_forbidden(text)):
         raise SqsError(
             "InvalidMessageContents",
-            f"Invalid character at index {found.start()} of the message body. Allowed are #x9, #xA, #xD, #x20 to "
+            f"Invalid character at index {match.start()} of the message body. Allowed are #x9, #xA, #xD, #x20 to "
             "#xD7FF, #xE000 to #xFFFD and #x10000 to #x10FFFF.",
         )
 
 
-def check_attributes(values: Mapping[str, Value]) -> None:
+def check_attributes(values: Mapping[str, AttributeValue]) -> None:
     """Check ``MessageAttributes``."""
     if len(values) > 10:
-        raise invalid("MessageAttributes", len(values), "A message has at most 10 attributes")
+        raise invalid_parameter("MessageAttributes", len(values), "A message has at most 10 attributes")
     for name, value in values.items():
-        if mistake := _mistake(name, value):
-            raise invalid("MessageAttributes", name, mistake)
+        if mistake := _attribute_mistake(name, value):
+            raise invalid_parameter("MessageAttributes", name, mistake)
 
 
-def _mistake(name: str, value: Value) -> str:
-    kind = value.data_type
+def _attribute_mistake(name: str, value: AttributeValue) -> str:
+    """Return why a message attribute is invalid, or an empty string."""
+    data_type = value.data_type
     text = value.string_value
-    if not _is_name(name):
+    if not _is_attribute_name(name):
         return "A name has 1 to 256 letters, digits, '_', '-' and single inner dots, and no prefix AWS. or Amazon"
     if name == ONLY_FOR:
         return "This name is reserved by streamfw"
-    if not _is_type(kind) or _forbidden(kind):
+    if not _is_data_type(data_type) or _find_forbidden(data_type):
         return "Its DataType is String, Number or Binary, with an optional label after a dot, in 256 characters"
     if value.string_list_values or value.binary_list_values:
         return "Lists of values are not supported"
-    if kind.startswith("Binary"):
+    if data_type.startswith("Binary"):
         return "" if value.binary_value and not text else "Its type needs a non-empty BinaryValue, and no other"
     if not text or value.binary_value:
         return "Its type needs a non-empty StringValue, and no other"
-    if kind.startswith("Number") and not (_is_number(text) and _fits(Decimal(text).copy_abs())):
+    if data_type.startswith("Number") and not (_is_number(text) and _is_in_range(Decimal(text).copy_abs())):
         return "Its type needs a number with at most 38 digits, between 10^-128 and 10^126"
-    return "Its value has characters that XML forbids; use the type Binary" if _forbidden(text) else ""
+    return "Its value has characters that XML forbids; use the type Binary" if _find_forbidden(text) else ""
 
 
-def _fits(number: Decimal) -> bool:
+def _is_in_range(number: Decimal) -> bool:
+    """Return whether a non-negative number is within the range and the 38 digits of precision that SQS allows."""
     return not number or (Decimal("1e-128") <= number <= Decimal("1e126") and not any(number.as_tuple().digits[38:]))
 
 
-def trace_in(values: Mapping[str, Value], header: bytes) -> str | None:
-    """Check ``MessageSystemAttributes``, and return the only one that exists, or else the request's `header`."""
+def validate_trace(values: Mapping[str, AttributeValue], header: bytes) -> str | None:
+    """Check ``MessageSystemAttributes``, and return its only possible value, the trace header.
+
+    Without one, return the HTTP request's trace `header` if that is valid.
+    """
     for name, value in values.items():
-        if name != TRACE or value.data_type != "String" or _mistake(name, value) or len(bytes_of(value)) > 4096:
-            raise invalid("MessageSystemAttributes", name, f"Only {TRACE} exists, a String of at most 4,096 bytes")
+        if (
+            name != TRACE_ATTRIBUTE
+            or value.data_type != "String"
+            or _attribute_mistake(name, value)
+            or len(attribute_bytes(value)) > 4096
+        ):
+            raise invalid_parameter(
+                "MessageSystemAttributes", name, f"Only {TRACE_ATTRIBUTE} exists, a String of at most 4,096 bytes"
+            )
     if values:
-        return values[TRACE].string_value
-    return text_of(header) if 0 < len(header) <= 4096 else None
+        return values[TRACE_ATTRIBUTE].string_value
+    return decode_if_allowed(header) if 0 < len(header) <= 4096 else None
 
 
-def headers_for(values: Mapping[str, Value], deduplication: str | None, trace: str | None) -> Headers:
+def headers_for(values: Mapping[str, AttributeValue], deduplication: str | None, trace: str | None) -> Headers:
     """Return the headers of a new message."""
     types = {name: value.data_type for name, value in values.items() if value.data_type != "String"}
-    headers = Headers.of(tuple([(name, bytes_of(value)) for name, value in values.items()]))
+    headers = Headers.of(tuple([(name, attribute_bytes(value)) for name, value in values.items()]))
     return with_extras(headers, Extras(types, deduplication, trace))
 
 
 def with_extras(headers: Headers, extras: Extras) -> Headers:
-    """Replace `EXTRAS`."""
-    pairs = [pair for pair in headers.pairs if pair[0] != EXTRAS]
+    """Return the headers with `EXTRAS_HEADER` replaced, or removed if `extras` are empty."""
+    pairs = [pair for pair in headers.pairs if pair[0] != EXTRAS_HEADER]
     if extras != _NO_EXTRAS:
-        pairs.append((EXTRAS, msgspec.json.encode(extras)))
+        pairs.append((EXTRAS_HEADER, msgspec.json.encode(extras)))
     return Headers.of(tuple(pairs))
 
 
-def unpack(message: Message) -> tuple[Headers, Extras]:
-    """Return the readable headers of a stored message. Any publisher may have written them."""
+def read_headers(message: Message) -> tuple[Headers, Extras]:
+    """Return the headers and the extras of a stored message.
+
+    Any publisher may have written them, so unreadable ones count as empty.
+    """
     headers = NO_HEADERS
     try:
         headers = message.headers
-        if raw := headers.raw(EXTRAS):
+        if raw := headers.raw(EXTRAS_HEADER):
             return headers, msgspec.json.decode(raw, type=Extras)
     except (ArgumentError, ValueError, msgspec.DecodeError, RecursionError):
         pass
     return headers, _NO_EXTRAS
 
 
-def text_of(data: bytes) -> str | None:
-    """Return bytes as text, if SQS allows it."""
+def decode_if_allowed(data: bytes) -> str | None:
+    """Return bytes as text, or None if they are no text that SQS allows."""
     text = data.decode("utf-8", "surrogateescape")
-    return text if text.isprintable() or not _forbidden(text) else None
+    return text if text.isprintable() or not _find_forbidden(text) else None
 
 
-def as_base64(body: bytes, values: dict[str, Value]) -> bytes:
-    """Encode a publisher's binary body, and say so in an attribute."""
-    values[ENCODING] = Value("String", "base64")
+def as_base64(body: bytes, values: dict[str, AttributeValue]) -> bytes:
+    """Encode a publisher's binary body, and add an attribute to `values` that names the encoding."""
+    values[ENCODING_ATTRIBUTE] = AttributeValue("String", "base64")
     return b64encode(body)
 
 
-def selected(headers: Headers, types: Mapping[str, str], filters: Collection[str]) -> dict[str, Value]:
+def select_attributes(
+    headers: Headers, types: Mapping[str, str], filters: Collection[str]
+) -> dict[str, AttributeValue]:
     """Return the headers that match ``MessageAttributeNames`` and can be attributes."""
     prefixes = tuple(
-        "" if one == "All" else one[:-1].removesuffix(".") for one in filters if one == "All" or one.endswith("*")
+        "" if pattern == "All" else pattern[:-1].removesuffix(".")
+        for pattern in filters
+        if pattern == "All" or pattern.endswith("*")
     )
-    found = {}
+    attributes = {}
     for name, data in headers.pairs:
-        if data and (name in filters or name.startswith(prefixes)) and _is_name(name) and name != ONLY_FOR:
-            kind = types.get(name, "String")
-            if kind.startswith("Binary"):
-                found[name] = Value(kind, None, data)
+        if data and (name in filters or name.startswith(prefixes)) and _is_attribute_name(name) and name != ONLY_FOR:
+            data_type = types.get(name, "String")
+            if data_type.startswith("Binary"):
+                attributes[name] = AttributeValue(data_type, None, data)
             else:
-                found[name] = Value(kind, text) if (text := text_of(data)) else Value("Binary", None, data)
-    return found
+                attributes[name] = (
+                    AttributeValue(data_type, text)
+                    if (text := decode_if_allowed(data))
+                    else AttributeValue("Binary", None, data)
+                )
+    return attributes

@@ -1,4 +1,8 @@
-"""The store of SQS queues. All I/O raises `BrokerError`. Times are seconds since 1970 on the store's clock."""
+"""The contract for a store of SQS queues, which a back end implements for the SQS server.
+
+A queue is a log with a stored definition, which the shared reader's group ``sqs`` consumes. All I/O raises
+`BrokerError`. Times are seconds since 1970 on the store's clock.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 
 from streamfw.contracts.optional import Contract
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 from streamfw.message import Outgoing
 
 from .budget import Budget
@@ -19,18 +23,18 @@ RETENTION: Final = 345_600  # seconds, for a new log
 
 
 class Move(msgspec.Struct):
-    """A task that moves dead letters. The server `owner` last worked on it at `touched`."""
+    """A message move task, which moves dead letters out of their queue. It is stored in that queue's `Definition`."""
 
     handle: str
-    destination: str | None
-    rate: int | None
-    total: int
+    destination: str | None  # None: each message returns to the queue that it came from
+    rate: int | None  # the most messages per second
+    total: int  # messages to move
     started: float
     status: Literal["RUNNING", "COMPLETED", "CANCELLING", "CANCELLED", "FAILED"] = "RUNNING"
     moved: int = 0
     failure: str | None = None
-    owner: str = ""
-    touched: float = 0.0
+    owner: str = ""  # the id of the server that works on it
+    touched: float = 0.0  # when that server last stored its progress
 
 
 class Definition(msgspec.Struct):
@@ -39,8 +43,8 @@ class Definition(msgspec.Struct):
     secret: bytes
     attributes: dict[str, str]
     tags: dict[str, str]
-    modified: float = 0.0
-    purged: float = 0.0
+    modified: float = 0.0  # when the attributes were last changed
+    purged: float = 0.0  # when the queue was last purged
     moves: list[Move] = []  # the newest first
 
     @property
@@ -58,12 +62,15 @@ class Definition(msgspec.Struct):
 
     @property
     def moving(self) -> bool:
-        """True while the newest task has not ended."""
+        """Whether the newest move task has not ended."""
         return bool(self.moves) and self.moves[0].status in ("RUNNING", "CANCELLING")
 
 
 class Sent(Protocol):
-    """A stored message, or the first one with its token. `sequence` is its time in microseconds."""
+    """The result of appending a message: that message, or the first one with the same deduplication token.
+
+    `sequence` is its time in microseconds.
+    """
 
     message_id: str
     sequence: int
@@ -80,15 +87,20 @@ class StoredQueue(ABC):
 
     @abstractmethod
     async def save(self, keep: int | None = None) -> bool:
-        """Store `definition` and a new retention. A FIFO queue's new delay also applies to the messages that wait for
-        its old one. Return False and change nothing if the queue has changed since it was read."""
+        """Store `definition`, and `keep` as the new retention if it is given.
+
+        Return False and change nothing if the queue has changed since it was read. A FIFO queue's new delay also
+        applies to the messages that wait for its old one.
+        """
 
     @abstractmethod
     async def append(self, messages: Sequence[Outgoing], tokens: Sequence[str | None] = ()) -> Sequence[Sent]:
-        """Store messages durably and in order, except those whose token was used in the last five minutes."""
+        """Store messages durably and in order, except those whose deduplication token was used in the last five
+        minutes.
+        """
 
     @abstractmethod
-    async def open(self, budget: Budget | None = None) -> Reader:
+    async def open(self, budget: Budget | None = None) -> SharedReader:
         """Join the group of the queue. A task that reads large messages takes a share of `budget`."""
 
     @abstractmethod
@@ -97,7 +109,7 @@ class StoredQueue(ABC):
 
     @abstractmethod
     async def purge(self) -> None:
-        """Forget the tokens. Delete the messages of the log, unless it has other groups."""
+        """Forget the deduplication tokens. Delete the messages of the log, unless it has other groups."""
 
     @abstractmethod
     async def delete(self) -> None:
@@ -113,8 +125,10 @@ class Catalog(ABC):
 
     @abstractmethod
     async def create(self, name: str, definition: Definition, keep: int | None, cooldown: float) -> None:
-        """Create a queue, unless it exists or was deleted in the last `cooldown` seconds. Without `keep`, a log that
-        exists keeps its retention."""
+        """Create a queue, unless it exists or was deleted in the last `cooldown` seconds.
+
+        `keep` is the retention in seconds. Without it, an existing log keeps its own.
+        """
 
     @abstractmethod
     async def names(
@@ -126,7 +140,7 @@ class Catalog(ABC):
         dead_letter: str | None = None,
         moving: bool = False,
     ) -> list[str]:
-        """List queues in order: all, those with this dead-letter queue, or those with an unfinished task."""
+        """List queues in order: all, those with this dead-letter queue, or those with an unfinished move task."""
 
 
 class SqsStore(Contract):

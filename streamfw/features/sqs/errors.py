@@ -1,10 +1,10 @@
-"""The errors of the API, with Amazon's types and codes."""
+"""The errors of the SQS API, with Amazon's types and codes."""
 
 from __future__ import annotations
 
 from typing import Final
 
-_PREFIXED: Final = (
+_TYPES_WITH_PREFIXED_CODE: Final = (
     "BatchEntryIdsNotDistinct",
     "BatchRequestTooLong",
     "EmptyBatchRequest",
@@ -14,7 +14,9 @@ _PREFIXED: Final = (
     "TooManyEntriesInBatchRequest",
     "UnsupportedOperation",
 )
-_CODES: Final = {kind: f"AWS.SimpleQueueService.{kind}" for kind in _PREFIXED} | {
+_QUERY_CODES: Final = {
+    error_type: f"AWS.SimpleQueueService.{error_type}" for error_type in _TYPES_WITH_PREFIXED_CODE
+} | {
     "QueueDoesNotExist": "AWS.SimpleQueueService.NonExistentQueue",
     "QueueNameExists": "QueueAlreadyExists",
     "InvalidParameterValueException": "InvalidParameterValue",
@@ -23,40 +25,43 @@ _CODES: Final = {kind: f"AWS.SimpleQueueService.{kind}" for kind in _PREFIXED} |
 
 
 class SqsError(Exception):
-    """An answer to a client. `kind` is its type in the JSON protocol, and `code` its name in the query protocol."""
+    """An error response to a client.
+
+    `kind` is its type in the JSON protocol, and `code` its name in the query protocol.
+    """
 
     def __init__(self, kind: str, message: str, status: int = 400) -> None:
         super().__init__(message)
         self.kind = kind
-        self.code = _CODES.get(kind, kind)
+        self.code = _QUERY_CODES.get(kind, kind)
         self.status = status
 
 
-def shown(value: object) -> str:
+def quote_value(value: object) -> str:
     """Quote a client's value, with a bounded length."""
     return repr(value[:100] + ".." if isinstance(value, str) and len(value) > 100 else value)
 
 
-def invalid(parameter: str, value: object, reason: str) -> SqsError:
+def invalid_parameter(parameter: str, value: object, reason: str) -> SqsError:
     """Return the error for a wrong value."""
-    text = f"Value {shown(value)} for parameter {parameter} is invalid. Reason: {reason}."
+    text = f"Value {quote_value(value)} for parameter {parameter} is invalid. Reason: {reason}."
     return SqsError("InvalidParameterValueException", text)
 
 
-def missing(parameter: str) -> SqsError:
+def missing_parameter(parameter: str) -> SqsError:
     """Return the error for an absent or empty parameter."""
     return SqsError("MissingRequiredParameterException", f"The request must contain the parameter {parameter}.")
 
 
-def no_queue(name: str) -> SqsError:
+def no_such_queue(name: str) -> SqsError:
     """Return the error for an unknown queue."""
-    return SqsError("QueueDoesNotExist", f"The specified queue does not exist: {shown(name)}.")
+    return SqsError("QueueDoesNotExist", f"The specified queue does not exist: {quote_value(name)}.")
 
 
-def ranged(parameter: str, value: int | None, least: int, most: int, default: int) -> int:
-    """Return an optional number, or raise if it is out of range."""
+def number_in_range(parameter: str, value: int | None, minimum: int, maximum: int, default: int) -> int:
+    """Return `value`, or `default` for None. Raises `SqsError` if the value is out of range."""
     if value is None:
         return default
-    if not least <= value <= most:
-        raise invalid(parameter, value, f"Must be between {least} and {most}")
+    if not minimum <= value <= maximum:
+        raise invalid_parameter(parameter, value, f"Must be between {minimum} and {maximum}")
     return value

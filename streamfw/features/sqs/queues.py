@@ -1,8 +1,9 @@
-"""The queues that one server has open.
+"""The queues that one SQS server has open, and the context of a request.
 
-Theory of operation
-    A server owns nothing. Operations on messages use a definition that is at most `FRESH` old, and all others read it
-    again. A change is stored only if the definition is still the one that was read, and is otherwise repeated.
+A server owns nothing: all state is in the store, which several servers can share. A queue's *definition* has its
+attributes and tags. Operations on messages use a definition that is at most `DEFINITION_TTL_SECONDS` old, and all
+others read it again. A change is stored only if the definition is still the one that was read, and is otherwise
+repeated.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ import msgspec
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.combining import Combined
 from streamfw.contracts.logs import Removed
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 
-from .attributes import is_name
+from .attributes import is_queue_name
 from .budget import Budget
 from .contracts import Catalog, StoredQueue
-from .errors import missing, no_queue
-from .receipts import Handles
+from .errors import missing_parameter, no_such_queue
+from .receipts import ReceiptHandles
 
-FRESH: Final = 1.0  # seconds
-_UNUSED: Final = 600.0  # seconds until a queue's state leaves the memory
+DEFINITION_TTL_SECONDS: Final = 1.0
+_IDLE_QUEUE_SECONDS: Final = 600.0  # until an unused queue's state leaves the memory
 
 
 class Options(msgspec.Struct, frozen=True):
-    """See ``streamfw sqs serve --help``."""
+    """The options of a server; see ``streamfw sqs serve --help``."""
 
     public_url: str | None = None
     region: str = "us-east-1"
@@ -44,39 +45,39 @@ class Options(msgspec.Struct, frozen=True):
         return f"arn:aws:sqs:{self.region}:{self.account}:{name}"
 
 
-def name_of(url: str) -> str:
+def queue_name_in_url(url: str) -> str:
     """Return the last segment of a queue's URL."""
     if not url:
-        raise missing("QueueUrl")
+        raise missing_parameter("QueueUrl")
     return url.rstrip("/").rpartition("/")[2]
 
 
-class Queue:
+class OpenQueue:
     """An open queue. It joins its group only when that is needed, so a server that only sends holds no state."""
 
     def __init__(self, stored: StoredQueue, budget: Budget) -> None:
         self.name = stored.name
         self.fifo = stored.definition.fifo
         self.budget = budget
-        self.handles = Handles(stored.definition.secret)
-        self.joined: Reader | None = None
+        self.handles = ReceiptHandles(stored.definition.secret)  # writes and reads its receipt handles
+        self.joined_reader: SharedReader | None = None  # None until `reader` is first called
         self.closed = False
-        self._joining = asyncio.Lock()
+        self._join_lock = asyncio.Lock()
         self.update(stored)
 
     def update(self, stored: StoredQueue) -> None:
         """Use a newer definition."""
         self.stored = stored
-        self.read_at = monotonic()
-        self.fresh_until = self.read_at + FRESH
+        self.read_at = monotonic()  # when the definition was read, by `monotonic()`
+        self.fresh_until = self.read_at + DEFINITION_TTL_SECONDS  # until when operations on messages may use it
         attributes = stored.definition.attributes
-        self.delay = int(attributes["DelaySeconds"])
-        self.largest = int(attributes["MaximumMessageSize"])
-        self.lease = int(attributes["VisibilityTimeout"])
-        self.wait = int(attributes["ReceiveMessageWaitTimeSeconds"])
-        self.by_content = attributes.get("ContentBasedDeduplication") == "true"
-        self.by_group = attributes.get("DeduplicationScope") == "messageGroup"
-        self.dead_letter, self.attempts = stored.definition.redrive
+        self.delay = int(attributes["DelaySeconds"])  # seconds
+        self.max_message_bytes = int(attributes["MaximumMessageSize"])
+        self.visibility_timeout = int(attributes["VisibilityTimeout"])  # seconds
+        self.wait_seconds = int(attributes["ReceiveMessageWaitTimeSeconds"])
+        self.deduplicates_by_content = attributes.get("ContentBasedDeduplication") == "true"
+        self.deduplicates_by_group = attributes.get("DeduplicationScope") == "messageGroup"
+        self.dead_letter, self.attempts = stored.definition.redrive  # from the ``RedrivePolicy``, or None
 
     def now(self) -> float:
         """Return the store's time."""
@@ -87,27 +88,27 @@ class Queue:
         if self.closed:
             raise Removed(f"queue {self.name!r} was deleted")
 
-    async def reader(self) -> Reader:
+    async def reader(self) -> SharedReader:
         """Return the reader of its group."""
-        if self.joined is None:
-            async with self._joining:
+        if self.joined_reader is None:
+            async with self._join_lock:
                 self.check_open()
-                self.joined = self.joined or await self.stored.open(self.budget)
-        return self.joined
+                self.joined_reader = self.joined_reader or await self.stored.open(self.budget)
+        return self.joined_reader
 
     async def status(self) -> QueueStatus:
         """Return its counts, without expired messages."""
         await self.stored.trim()
         reader = await self.reader()
-        await reader.scanner.look()
+        await reader.scanner.poll_now()
         return await reader.status()
 
     async def close(self) -> None:
-        """End its long polls, and free its state."""
+        """Finish its long polls, and free its state."""
         self.closed = True
-        async with self._joining:
-            if self.joined is not None:
-                await self.joined.close()
+        async with self._join_lock:
+            if self.joined_reader is not None:
+                await self.joined_reader.close()
 
 
 class Queues:
@@ -118,43 +119,46 @@ class Queues:
         self.options = options
         self.stopping = False
         self.budget = Budget()
-        self._open: dict[str, Queue] = {}
-        self._reads = Combined(self._read)
+        self._open: dict[str, OpenQueue] = {}
+        self._reads = Combined(self._read)  # concurrent reads of definitions are combined
 
     async def _read(self, names: Sequence[str]) -> list[StoredQueue | None]:
-        found = {name: await self.catalog.get(name) for name in set(names)}
-        return [found[name] for name in names]
+        by_name = {name: await self.catalog.get(name) for name in set(names)}
+        return [by_name[name] for name in names]
 
-    async def find(self, name: str, fresh: bool = False) -> Queue | None:
-        """Return a queue if it exists."""
+    async def find(self, name: str, fresh: bool = False) -> OpenQueue | None:
+        """Return a queue, or None if it does not exist. `fresh`: read its definition again in any case.
+
+        An open queue that was deleted or created again is closed first.
+        """
         queue = self._open.get(name)
         if queue is not None and not fresh and monotonic() < queue.fresh_until:
             return queue
-        stored = (await self._reads([name]))[0] if is_name(name) else None
+        stored = (await self._reads([name]))[0] if is_queue_name(name) else None
         if (queue := self._open.get(name)) is None:
-            return self._open.setdefault(name, Queue(stored, self.budget)) if stored else None
-        lost_group = queue.joined is not None and isinstance(queue.joined.scanner.error, Removed)
-        if stored is None or stored.definition.secret != queue.stored.definition.secret or lost_group:
+            return self._open.setdefault(name, OpenQueue(stored, self.budget)) if stored else None
+        has_lost_group = queue.joined_reader is not None and isinstance(queue.joined_reader.scanner.error, Removed)
+        if stored is None or stored.definition.secret != queue.stored.definition.secret or has_lost_group:
             await self._open.pop(name).close()
             return await self.find(name)
         queue.update(stored)
         return queue
 
-    async def at(self, url: str, fresh: bool = False) -> Queue:
-        """Return the queue with this URL or name."""
-        if (queue := await self.find(name_of(url), fresh)) is None:
-            raise no_queue(name_of(url))
+    async def at(self, url: str, fresh: bool = False) -> OpenQueue:
+        """Return the queue with this URL or name, or raise `SqsError`."""
+        if (queue := await self.find(queue_name_in_url(url), fresh)) is None:
+            raise no_such_queue(queue_name_in_url(url))
         return queue
 
     async def change(self, url: str, edit: Callable[[StoredQueue], None], keep: int | None = None) -> StoredQueue:
         """Apply `edit` to the newest definition, and store the result. See `StoredQueue.save`."""
-        name = name_of(url)
-        while is_name(name) and (stored := await self.catalog.get(name)):
+        name = queue_name_in_url(url)
+        while is_queue_name(name) and (stored := await self.catalog.get(name)):
             edit(stored)
             if await stored.save(keep):
                 await self.find(name, fresh=True)
                 return stored
-        raise no_queue(name)
+        raise no_such_queue(name)
 
     def doubt(self) -> None:
         """Read each definition again before its next use."""
@@ -165,26 +169,26 @@ class Queues:
     def problem(self) -> str:
         """A reason to fail health, or an empty string."""
         for queue in self._open.values():
-            problem = queue.joined and (queue.joined.scanner.error or queue.joined.replica.problem)
+            problem = queue.joined_reader and (queue.joined_reader.scanner.error or queue.joined_reader.replica.problem)
             if problem and not isinstance(problem, Removed):
                 return f"queue {queue.name!r}: {problem}"
         return ""
 
     async def tidy(self) -> None:
         """Close unused queues, and apply the retention of those without a reader."""
-        unused = [name for name, queue in self._open.items() if queue.read_at < monotonic() - _UNUSED]
+        unused = [name for name, queue in self._open.items() if queue.read_at < monotonic() - _IDLE_QUEUE_SECONDS]
         await asyncio.gather(*[self._open.pop(name).close() for name in unused])
         for name in await self.catalog.names():
-            if not (name in self._open and self._open[name].joined) and (stored := await self.catalog.get(name)):
+            if not (name in self._open and self._open[name].joined_reader) and (stored := await self.catalog.get(name)):
                 with suppress(Removed):
                     await stored.trim()
 
     def stop(self) -> None:
-        """Answer all long polls now."""
+        """Make all long polls return now."""
         self.stopping = True
         for queue in self._open.values():
-            if queue.joined is not None:
-                queue.joined.stop()
+            if queue.joined_reader is not None:
+                queue.joined_reader.stop()
 
     async def close(self) -> None:
         """Close all queues. Received messages stay invisible."""
@@ -192,14 +196,13 @@ class Queues:
 
 
 class Call(msgspec.Struct):
-    """The context of a request. `origin`: scheme and host. `disconnected` returns when the client has gone.
-    `trace`: its header ``X-Amzn-Trace-Id``."""
+    """The context of one request, which each operation gets."""
 
     queues: Queues
-    origin: str
-    disconnected: Callable[[], Awaitable[object]]
-    start_mover: Callable[[str], None]
-    trace: bytes = b""
+    origin: str  # scheme and host of the request
+    disconnected: Callable[[], Awaitable[object]]  # returns when the client has gone
+    start_mover: Callable[[str], None]  # starts work on the move task of the named queue
+    trace: bytes = b""  # the header ``X-Amzn-Trace-Id``
 
     def url(self, name: str) -> str:
         """Return the URL of a queue."""

@@ -1,4 +1,8 @@
-"""Receipt handles: a claim, an address and a time, signed with the queue's secret. Any server accepts them."""
+"""The receipt handles of SQS, with which a client deletes a received message or changes its visibility.
+
+A handle has the number of the claim, the message's address in the log, and the time of the receive. It is signed with
+the queue's secret, so any server accepts it.
+"""
 
 from __future__ import annotations
 
@@ -9,42 +13,44 @@ from typing import Final
 
 from streamfw.features.shared.reader import Receipt
 
-from .errors import SqsError, missing, shown
+from .errors import SqsError, missing_parameter, quote_value
 
 _FIELDS: Final = Struct(">qqq")
 
 
-class Handles:
+class ReceiptHandles:
     """The handles of one queue. Times are microseconds since 1970."""
 
     def __init__(self, secret: bytes) -> None:
-        self._keyed = blake2s(key=secret, digest_size=12)
+        self._keyed_hash = blake2s(key=secret, digest_size=12)
 
     def _signature(self, data: bytes) -> bytes:
-        state = self._keyed.copy()
+        state = self._keyed_hash.copy()
         state.update(data)
         return state.digest()
 
-    def write(self, claim: int, address: int, received: int) -> str:
-        """Return a handle."""
-        data = _FIELDS.pack(claim, address, received)
+    def write(self, claim: int, address: int, received_at: int) -> str:
+        """Return the signed handle for a received message."""
+        data = _FIELDS.pack(claim, address, received_at)
         return (data + self._signature(data)).hex()
 
     def read(self, handle: str) -> tuple[Receipt, int]:
-        """Undo `write`, or raise `SqsError`."""
+        """Return the receipt and the time of the receive in a handle. Raises `SqsError` if the handle is invalid."""
         if not handle:
-            raise missing("ReceiptHandle")
+            raise missing_parameter("ReceiptHandle")
         try:
             raw = bytes.fromhex(handle)
         except ValueError:
             raw = b""
         data = raw[: _FIELDS.size]
         if not compare_digest(raw[_FIELDS.size :], self._signature(data)):
-            raise SqsError("ReceiptHandleIsInvalid", f"{shown(handle)} is not a valid receipt handle for this queue.")
-        claim, address, received = _FIELDS.unpack(data)
-        return (claim, address), received
+            raise SqsError(
+                "ReceiptHandleIsInvalid", f"{quote_value(handle)} is not a valid receipt handle for this queue."
+            )
+        claim, address, received_at = _FIELDS.unpack(data)
+        return (claim, address), received_at
 
 
-def claim_for(attempt: str) -> int:
+def claim_for_attempt(attempt_id: str) -> int:
     """Return the number of the claim with this ``ReceiveRequestAttemptId``."""
-    return int.from_bytes(blake2s(attempt.encode(), digest_size=8).digest()) >> 1 | 1
+    return int.from_bytes(blake2s(attempt_id.encode(), digest_size=8).digest()) >> 1 | 1  # from 1 to 2**63 - 1

@@ -1,4 +1,8 @@
-"""ReceiveMessage, and the operations on receipt handles."""
+"""The SQS operations that receive messages, delete them, and change their visibility.
+
+A receive is a claim of the shared reader, and its visibility timeout is that claim's lease. Each public function is the
+operation of the same name, and returns its JSON response. `endpoint.py` calls them.
+"""
 
 from __future__ import annotations
 
@@ -10,31 +14,35 @@ from streamfw.contracts.logs import SharedDelivery
 from streamfw.features.shared.reader import Receipt
 
 from . import contents
-from .attributes import LONGEST_LEASE
-from .batches import Result, batch_answer, check_batch, single_answer
-from .errors import SqsError, invalid, missing, ranged
-from .queues import Call, Options, Queue
-from .receipts import claim_for
-from .redrive import bury
-from .shapes import Receive, Settle, SettleBatch, Value
+from .attributes import MAX_VISIBILITY_SECONDS
+from .batches import EntryResult, batch_response, check_batch, single_response
+from .errors import SqsError, invalid_parameter, missing_parameter, number_in_range
+from .queues import Call, OpenQueue, Options
+from .receipts import claim_for_attempt
+from .redrive import store_dead_letters
+from .shapes import AttributeValue, ReceiptBatch, ReceiptEntry, ReceiveRequest
 
-_EXPIRED = "The receipt handle has expired"
-_GONE = "Message does not exist or is not available for visibility timeout change"
+_EXPIRED_REASON = "The receipt handle has expired"
+_GONE_REASON = "Message does not exist or is not available for visibility timeout change"
 
 
-async def receive_message(call: Call, request: Receive) -> object:
+async def receive_message(call: Call, request: ReceiveRequest) -> object:
     queues = call.queues
     queue = await queues.at(request.queue_url)
-    limit = ranged("MaxNumberOfMessages", request.max_number_of_messages, 1, 10, 1)
-    lease = ranged("VisibilityTimeout", request.visibility_timeout, 0, LONGEST_LEASE, queue.lease)
-    wait = ranged("WaitTimeSeconds", request.wait_time_seconds, 0, 20, queue.wait)
+    limit = number_in_range("MaxNumberOfMessages", request.max_number_of_messages, 1, 10, 1)
+    lease = number_in_range(
+        "VisibilityTimeout", request.visibility_timeout, 0, MAX_VISIBILITY_SECONDS, queue.visibility_timeout
+    )
+    wait = number_in_range("WaitTimeSeconds", request.wait_time_seconds, 0, 20, queue.wait_seconds)
     claim = None
     if queue.fifo and request.receive_request_attempt_id is not None:
         contents.check_id("ReceiveRequestAttemptId", request.receive_request_attempt_id)
-        claim = claim_for(request.receive_request_attempt_id)
+        claim = claim_for_attempt(request.receive_request_attempt_id)
     reader = await queue.reader()
     # Without a dead-letter queue, messages stay. A copy into their own queue would restart their retention.
-    target = await queues.find(queue.dead_letter) if queue.dead_letter and queue.dead_letter != queue.name else None
+    dead_letter_queue = (
+        await queues.find(queue.dead_letter) if queue.dead_letter and queue.dead_letter != queue.name else None
+    )
     receiving = reader.receive(
         limit,
         lease,
@@ -43,30 +51,37 @@ async def receive_message(call: Call, request: Receive) -> object:
         greedy=queue.fifo,
         returned=queue.fifo,
         claim=claim,
-        attempts=queue.attempts if target else None,
-        move=partial(bury, queue, target) if target else None,
+        attempts=queue.attempts if dead_letter_queue else None,
+        move=partial(store_dead_letters, queue, dead_letter_queue) if dead_letter_queue else None,
     )
-    found = await (_while_connected(call, receiving) if wait else receiving)
-    if not found:
+    deliveries = await (_while_connected(call, receiving) if wait else receiving)
+    if not deliveries:
         queue.check_open()
         if not (wait or queue.fifo) and reader.limit_reached.startswith("leased"):
             raise SqsError("OverLimit", "Too many messages are in flight. Delete those that are processed.")
         return {}
     machine = reader.replica.machine
-    held = machine.leases.get(found[0].claim.token)
-    received = held.began if held else machine.wall  # a repeated receive gives the same handles
-    system = {*(request.attribute_names or ()), *(request.message_system_attribute_names or ())}
+    granted_lease = machine.leases.get(deliveries[0].claim.token)
+    received_at = granted_lease.began if granted_lease else machine.wall  # a repeated receive gives the same handles
+    system_names = {*(request.attribute_names or ()), *(request.message_system_attribute_names or ())}
     filters = set(request.message_attribute_names or ())
-    return {"Messages": [_message(queue, queues.options, one, received, system, filters) for one in found]}
+    return {
+        "Messages": [
+            _message_response(queue, queues.options, delivery, received_at, system_names, filters)
+            for delivery in deliveries
+        ]
+    }
 
 
 async def _while_connected(call: Call, receiving: Awaitable[list[SharedDelivery]]) -> list[SharedDelivery]:
+    """Await a long poll. If the client disconnects, cancel it, which releases its messages, and return nothing."""
+
     async def watch() -> None:
         await call.disconnected()
-        limit.reschedule(0)
+        timeout.reschedule(0)
 
     try:
-        async with asyncio.timeout(None) as limit:
+        async with asyncio.timeout(None) as timeout:
             watching = asyncio.create_task(watch())
             try:
                 return await receiving
@@ -76,112 +91,115 @@ async def _while_connected(call: Call, receiving: Awaitable[list[SharedDelivery]
         return []
 
 
-def _message(
-    queue: Queue,
+def _message_response(
+    queue: OpenQueue,
     options: Options,
-    one: SharedDelivery,
-    received: int,
-    system: Collection[str],
+    delivery: SharedDelivery,
+    received_at: int,
+    system_names: Collection[str],
     filters: Collection[str],
 ) -> object:
-    answer: dict[str, object] = {
-        "MessageId": one.message_id,
-        "ReceiptHandle": queue.handles.write(one.claim.token, one.id, received),
+    """Return one message of a receive, with the requested system attributes and message attributes."""
+    response: dict[str, object] = {
+        "MessageId": delivery.message_id,
+        "ReceiptHandle": queue.handles.write(delivery.claim.token, delivery.id, received_at),
     }
-    values: dict[str, Value] = {}
-    if system or filters:
-        headers, extras = contents.unpack(one)
+    values: dict[str, AttributeValue] = {}
+    if system_names or filters:
+        headers, extras = contents.read_headers(delivery)
         if filters and headers.pairs:
-            values = contents.selected(headers, extras.types, filters)
-        if system and (facts := _facts(queue, options, one, extras, system)):
-            answer["Attributes"] = facts
-    body = one.body
-    if (text := contents.text_of(body)) is None:
+            values = contents.select_attributes(headers, extras.types, filters)
+        if system_names and (system_attributes := _system_attributes(queue, options, delivery, extras, system_names)):
+            response["Attributes"] = system_attributes
+    body = delivery.body
+    if (text := contents.decode_if_allowed(body)) is None:
         body = contents.as_base64(body, values)
         text = body.decode()
-    answer["Body"] = text
-    answer["MD5OfBody"] = contents.digest(body)
+    response["Body"] = text
+    response["MD5OfBody"] = contents.md5_digest(body)
     if values:
-        answer["MessageAttributes"] = values
-        answer["MD5OfMessageAttributes"] = contents.attributes_digest(values)
-    return answer
+        response["MessageAttributes"] = values
+        response["MD5OfMessageAttributes"] = contents.attributes_digest(values)
+    return response
 
 
-def _facts(
-    queue: Queue, options: Options, one: SharedDelivery, extras: contents.Extras, names: Collection[str]
+def _system_attributes(
+    queue: OpenQueue, options: Options, delivery: SharedDelivery, extras: contents.Extras, names: Collection[str]
 ) -> dict[str, str]:
-    facts = {
+    attributes = {
         "SenderId": options.account,
-        "SentTimestamp": extras.sent or int(one.timestamp * 1000),
-        "ApproximateReceiveCount": extras.receives + one.attempt,
-        "ApproximateFirstReceiveTimestamp": extras.first_received or int(one.first_claimed * 1000),
-        "MessageGroupId": one.key,
-        "MessageDeduplicationId": queue.fifo and (extras.deduplication or one.message_id),
-        "SequenceNumber": queue.fifo and round(one.timestamp * 1e6),
-        contents.TRACE: extras.trace,
+        "SentTimestamp": extras.sent or int(delivery.timestamp * 1000),
+        "ApproximateReceiveCount": extras.receives + delivery.attempt,
+        "ApproximateFirstReceiveTimestamp": extras.first_received or int(delivery.first_claimed * 1000),
+        "MessageGroupId": delivery.key,
+        "MessageDeduplicationId": queue.fifo and (extras.deduplication or delivery.message_id),
+        "SequenceNumber": queue.fifo and round(delivery.timestamp * 1e6),
+        contents.TRACE_ATTRIBUTE: extras.trace,
         "DeadLetterQueueSourceArn": extras.source and options.arn(extras.source),
     }
-    return {name: str(value) for name, value in facts.items() if value and ("All" in names or name in names)}
+    return {name: str(value) for name, value in attributes.items() if value and ("All" in names or name in names)}
 
 
-async def delete_message(call: Call, request: Settle) -> object:
-    return single_answer(await _delete(await call.queues.at(request.queue_url), [request]))
+async def delete_message(call: Call, request: ReceiptEntry) -> object:
+    return single_response(await _delete(await call.queues.at(request.queue_url), [request]))
 
 
-async def delete_message_batch(call: Call, request: SettleBatch) -> object:
+async def delete_message_batch(call: Call, request: ReceiptBatch) -> object:
     queue = await call.queues.at(request.queue_url)
     check_batch(request.entries)
-    return batch_answer(request.entries, await _delete(queue, request.entries))
+    return batch_response(request.entries, await _delete(queue, request.entries))
 
 
-async def _delete(queue: Queue, entries: Sequence[Settle]) -> list[Result]:
-    results: list[Result] = [{} for _ in entries]
+async def _delete(queue: OpenQueue, entries: Sequence[ReceiptEntry]) -> list[EntryResult]:
+    """Delete the messages of the entries, and return a result for each. Only a FIFO queue refuses an expired handle."""
+    results: list[EntryResult] = [{} for _ in entries]
     receipts: dict[int, Receipt] = {}
-    for place, entry in enumerate(entries):
+    for index, entry in enumerate(entries):
         try:
-            receipts[place] = queue.handles.read(entry.receipt_handle)[0]
+            receipts[index] = queue.handles.read(entry.receipt_handle)[0]
         except SqsError as error:
-            results[place] = error
+            results[index] = error
     expired = await (await queue.reader()).finish(list(receipts.values()), late=not queue.fifo)
     if expired and queue.fifo:
-        for place, receipt in receipts.items():
+        for index, receipt in receipts.items():
             if receipt in expired:
-                results[place] = invalid("ReceiptHandle", entries[place].receipt_handle, _EXPIRED)
+                results[index] = invalid_parameter("ReceiptHandle", entries[index].receipt_handle, _EXPIRED_REASON)
     return results
 
 
-async def change_message_visibility(call: Call, request: Settle) -> object:
-    return single_answer(await _change(await call.queues.at(request.queue_url), [request]))
+async def change_message_visibility(call: Call, request: ReceiptEntry) -> object:
+    return single_response(await _change_visibility(await call.queues.at(request.queue_url), [request]))
 
 
-async def change_message_visibility_batch(call: Call, request: SettleBatch) -> object:
+async def change_message_visibility_batch(call: Call, request: ReceiptBatch) -> object:
     queue = await call.queues.at(request.queue_url)
     check_batch(request.entries)
-    return batch_answer(request.entries, await _change(queue, request.entries))
+    return batch_response(request.entries, await _change_visibility(queue, request.entries))
 
 
-async def _change(queue: Queue, entries: Sequence[Settle]) -> list[Result]:
-    results: list[Result] = [{} for _ in entries]
+async def _change_visibility(queue: OpenQueue, entries: Sequence[ReceiptEntry]) -> list[EntryResult]:
+    results: list[EntryResult] = [{} for _ in entries]
     changes: dict[int, tuple[Receipt, float]] = {}
-    for place, entry in enumerate(entries):
+    for index, entry in enumerate(entries):
         try:
-            changes[place] = _new_lease(queue, entry)
+            changes[index] = _requested_lease(queue, entry)
         except SqsError as error:
-            results[place] = error
-    standings = await (await queue.reader()).extend(list(changes.values()), late=not queue.fifo)
-    for place, standing in zip(changes, standings, strict=True):
-        if standing == "finished" or (standing == "expired" and queue.fifo):
-            reason = _GONE if standing == "finished" else _EXPIRED
-            results[place] = invalid("ReceiptHandle", entries[place].receipt_handle, reason)
+            results[index] = error
+    statuses = await (await queue.reader()).extend(list(changes.values()), late=not queue.fifo)
+    for index, status in zip(changes, statuses, strict=True):
+        if status == "finished" or (status == "expired" and queue.fifo):
+            reason = _GONE_REASON if status == "finished" else _EXPIRED_REASON
+            results[index] = invalid_parameter("ReceiptHandle", entries[index].receipt_handle, reason)
     return results
 
 
-def _new_lease(queue: Queue, entry: Settle) -> tuple[Receipt, float]:
+def _requested_lease(queue: OpenQueue, entry: ReceiptEntry) -> tuple[Receipt, float]:
+    """Check an entry, and return its receipt and its new visibility timeout in seconds."""
     if entry.visibility_timeout is None:
-        raise missing("VisibilityTimeout")
-    seconds = ranged("VisibilityTimeout", entry.visibility_timeout, 0, LONGEST_LEASE, 0)
-    receipt, received = queue.handles.read(entry.receipt_handle)
-    if seconds and int(queue.now() - received / 1e6) + seconds > LONGEST_LEASE:
-        reason = f"Total VisibilityTimeout for the message is beyond the limit [{LONGEST_LEASE} seconds]"
-        raise invalid("VisibilityTimeout", seconds, reason)
+        raise missing_parameter("VisibilityTimeout")
+    seconds = number_in_range("VisibilityTimeout", entry.visibility_timeout, 0, MAX_VISIBILITY_SECONDS, 0)
+    receipt, received_at = queue.handles.read(entry.receipt_handle)
+    if seconds and int(queue.now() - received_at / 1e6) + seconds > MAX_VISIBILITY_SECONDS:
+        reason = f"Total VisibilityTimeout for the message is beyond the limit [{MAX_VISIBILITY_SECONDS} seconds]"
+        raise invalid_parameter("VisibilityTimeout", seconds, reason)
     return receipt, seconds

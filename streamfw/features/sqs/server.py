@@ -1,4 +1,4 @@
-"""The life of a server: its port, its health, its upkeep and its end."""
+"""Runs the SQS server of ``streamfw sqs serve`` on uvicorn: its port, health checks, maintenance and shutdown."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ from streamfw.errors import BrokerError, CommandError
 from .contracts import SqsStore
 from .endpoint import Endpoint
 from .queues import Options, Queues
-from .redrive import Movers
+from .redrive import MoveTaskRunner
 
 log = logging.getLogger("streamfw.sqs")
 
-_HEAD: Final = 65_536  # bytes of a request before its body
-_KEEP_ALIVE: Final = 120  # seconds; clients and load balancers should close an idle connection first
-_PROBE: Final = 3.0  # seconds that the health check waits for the database
+_MAX_HEAD_BYTES: Final = 65_536  # of a request before its body
+_KEEP_ALIVE_SECONDS: Final = 120  # clients and load balancers should close an idle connection first
+_HEALTH_TIMEOUT_SECONDS: Final = 3.0  # how long the health check waits for the database
 
 
 def require_loopback(option: str, host: str) -> None:
     """Raise `CommandError` for an address that a server without keys must not have."""
     try:
-        loopback = host == "localhost" or ipaddress.ip_address(host).is_loopback
+        is_loopback = host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
-        loopback = False
-    if not loopback:
+        is_loopback = False
+    if not is_loopback:
         raise CommandError(f"{option}: {host!r} is not loopback and needs keys: set STREAMFW_SQS_CREDENTIALS=ID:SECRET")
 
 
@@ -55,76 +55,83 @@ def listen(host: str, port: int, has_keys: bool) -> socket.socket:
     if not has_keys:
         require_loopback("--host", host)
     try:
-        listening = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except (OSError, TypeError) as error:
         raise CommandError(f"{host}:{port} cannot be used ({error}): give another --host or --port") from error
-    # Connections inherit it. asyncio omits it for such a socket, and each answer would wait 40 ms for its body.
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return listening
+    # Connections inherit it. asyncio omits it for such a socket, and each response would wait 40 ms for its body.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
 
 
-class _OneWrite:
-    """A transport that sends the head of a successful answer with its body, which the endpoint gives it at once.
-    uvicorn's two writes cost a second system call and wake the client twice."""
+class _CoalescingTransport:
+    """A transport that sends the head of a successful response together with its body, which follows at once.
+
+    uvicorn's two writes cost a second system call and wake the client twice.
+    """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._held = b""
+        self._pending_head = b""
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._transport, name)
 
     def write(self, data: bytes) -> None:
         if data.startswith(b"HTTP/1.1 200") and data.endswith(b"\r\n\r\n") and b"x-amzn-requestid" in data:
-            self._held = data
+            self._pending_head = data
         else:
-            held = self._held
-            self._held = b""
-            self._transport.write(held + data)
+            head = self._pending_head
+            self._pending_head = b""
+            self._transport.write(head + data)
 
 
-class _Protocol(HttpToolsProtocol):
+class _BoundedHeadProtocol(HttpToolsProtocol):
     """Bounds the size of a request's head, and the wait for it. uvicorn limits neither."""
 
-    _head = 0
+    _head_bytes = 0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.transport = cast(asyncio.Transport, _OneWrite(transport))
-        self._idle = False
+        self.transport = cast(asyncio.Transport, _CoalescingTransport(transport))
+        self._was_idle = False
         self._check_idle()
 
     def _check_idle(self) -> None:
-        if self._idle:
+        """Abort the connection if no request's head has arrived since the last check, and no response was
+        pending then.
+        """
+        if self._was_idle:
             self.transport.abort()
             return
-        self._idle = not self.cycle or self.cycle.response_complete
-        self._checking = self.loop.call_later(self.config.timeout_keep_alive, self._check_idle)
+        self._was_idle = not self.cycle or self.cycle.response_complete
+        self._idle_timer = self.loop.call_later(self.config.timeout_keep_alive, self._check_idle)
 
     def on_headers_complete(self) -> None:
-        self._idle = False
+        self._was_idle = False
         super().on_headers_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._checking.cancel()
+        self._idle_timer.cancel()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        self._head += len(data)
+        self._head_bytes += len(data)
         super().data_received(data)
-        if self._head > _HEAD and not self.transport.is_closing():
+        if self._head_bytes > _MAX_HEAD_BYTES and not self.transport.is_closing():
             self.send_400_response("The headers of the request are too large.")
 
     def on_body(self, body: bytes) -> None:
-        self._head = 0
+        self._head_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        self._head = 0
+        self._head_bytes = 0
         super().on_message_complete()
 
 
 class _Server(uvicorn.Server):
+    """A uvicorn server that ends long polls at its shutdown."""
+
     def __init__(self, config: uvicorn.Config, queues: Queues) -> None:
         super().__init__(config)
         self._queues = queues
@@ -132,11 +139,11 @@ class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
         """Unlike uvicorn, do not raise the signal again, because the database must still be closed."""
-        before = {number: signal.signal(number, self.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
+        old_handlers = {number: signal.signal(number, self.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in old_handlers.items():
                 signal.signal(number, handler)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -145,24 +152,25 @@ class _Server(uvicorn.Server):
 
 
 def _router(queues: Queues, endpoint: Endpoint) -> Router:
+    """Return the routes of the health checks, with the SQS endpoint for all other paths."""
     trouble = Trouble(log, "the health check")
 
-    async def look(callers: Sequence[None]) -> Sequence[None]:
+    async def query_store(callers: Sequence[None]) -> Sequence[None]:
         await queues.catalog.names(limit=1)
         return callers
 
-    probe = Combined(look)  # a frozen database holds one statement, and no caller waits for its cancellation
+    probe = Combined(query_store)  # a frozen database holds one statement, and no caller waits for its cancellation
 
     async def live(request: Request) -> JSONResponse:
         return JSONResponse({"ok": True})
 
     async def ready(request: Request) -> JSONResponse:
         try:
-            async with asyncio.timeout(_PROBE):
+            async with asyncio.timeout(_HEALTH_TIMEOUT_SECONDS):
                 await probe([None])
             problem = queues.problem
         except TimeoutError:
-            problem = f"the database has not answered for {_PROBE:g} s"
+            problem = f"the database has not answered for {_HEALTH_TIMEOUT_SECONDS:g} s"
         except BrokerError as error:
             problem = str(error)
         trouble.failed(problem) if problem else trouble.worked()  # the caller has no key, so only the log says why
@@ -173,22 +181,25 @@ def _router(queues: Queues, endpoint: Endpoint) -> Router:
     )
 
 
-async def serve(broker: Broker, listening: socket.socket, keys: Mapping[bytes, bytes], options: Options) -> None:
-    """Answer requests until SIGINT or SIGTERM. Raises `BrokerError` if the store cannot be opened."""
+async def serve(broker: Broker, listener: socket.socket, keys: Mapping[bytes, bytes], options: Options) -> None:
+    """Serve requests until SIGINT or SIGTERM. Raises `BrokerError` if the store cannot be opened."""
     if options.public_url and not keys:  # a proxy would open all queues
         require_loopback("--public-url", re.sub(r":\d+$", "", options.public_url.split("/")[2]).strip("[]"))
     async with broker.connect() as connection, AsyncExitStack() as stack:
         queues = Queues(await SqsStore.of(connection).sqs_catalog(), options)
         stack.push_async_callback(queues.close)
-        movers = Movers(queues)
+        movers = MoveTaskRunner(queues)
         stack.push_async_callback(movers.close)
-        chores = Supervisor()
-        stack.push_async_callback(chores.close)
-        for what, step, pause in ("looking for move tasks", movers.resume, 5), ("applying retention", queues.tidy, 60):
-            chores.repeat(what, step, pause, retry=pause, trouble=Trouble(log, what))
+        maintenance = Supervisor()
+        stack.push_async_callback(maintenance.close)
+        for description, step, interval in (
+            ("looking for move tasks", movers.resume, 5),
+            ("applying retention", queues.tidy, 60),
+        ):
+            maintenance.repeat(description, step, interval, retry=interval, trouble=Trouble(log, description))
         config = uvicorn.Config(
             _router(queues, Endpoint(queues, movers, keys)),
-            http=_Protocol,
+            http=_BoundedHeadProtocol,
             ws="none",
             lifespan="off",
             log_config=None,
@@ -196,11 +207,11 @@ async def serve(broker: Broker, listening: socket.socket, keys: Mapping[bytes, b
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            timeout_keep_alive=_KEEP_ALIVE,
+            timeout_keep_alive=_KEEP_ALIVE_SECONDS,
             timeout_graceful_shutdown=10,
         )
-        host, port = listening.getsockname()[:2]
+        host, port = listener.getsockname()[:2]
         access = "signatures are checked" if keys else "any key is accepted"
         log.info("SQS at http://%s:%d on %s; %s", f"[{host}]" if ":" in host else host, port, broker.describe(), access)
         gc.freeze()
-        await _Server(config, queues).serve([listening])
+        await _Server(config, queues).serve([listener])

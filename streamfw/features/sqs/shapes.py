@@ -1,4 +1,7 @@
-"""The requests of the JSON protocol, and their decoding. Unknown fields are ignored."""
+"""The requests of SQS's JSON protocol as structs, and their decoding. Unknown fields are ignored.
+
+AWS calls such a type a *shape*. `endpoint.py` assigns one to each operation.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +11,25 @@ from typing import TypeVar
 
 import msgspec
 
-from .errors import SqsError, missing
+from .errors import SqsError, missing_parameter
 
-T = TypeVar("T")
-_VALUES = 20_000  # of one request; the fullest batch has under 1,000
+RequestT = TypeVar("RequestT")
+_MAX_JSON_VALUES = 20_000  # of one request; the fullest batch has under 1,000
 
 
 class Shape(msgspec.Struct, rename="pascal", omit_defaults=True, gc=False):
     """The base of all requests."""
 
 
-class OfQueue(Shape):
+class QueueRequest(Shape):
+    """A request about one queue."""
+
     queue_url: str
 
 
-class Value(Shape):
+class AttributeValue(Shape):
+    """The value of a message attribute."""
+
     data_type: str = ""
     string_value: str | None = None
     binary_value: bytes | None = None
@@ -30,36 +37,40 @@ class Value(Shape):
     binary_list_values: list[bytes] | None = None
 
 
-class Entry(Shape):
+class MessageEntry(Shape):
     """One message: a request with `queue_url`, or a part of a batch with `id`."""
 
     queue_url: str = ""
     id: str = ""
 
 
-class Send(Entry):
+class SendEntry(MessageEntry):
+    """A message to send."""
+
     message_body: str = ""
     delay_seconds: int | None = None
-    message_attributes: dict[str, Value] | None = None
-    message_system_attributes: dict[str, Value] | None = None
+    message_attributes: dict[str, AttributeValue] | None = None
+    message_system_attributes: dict[str, AttributeValue] | None = None
     message_deduplication_id: str | None = None
     message_group_id: str | None = None
 
 
-class Settle(Entry):
+class ReceiptEntry(MessageEntry):
+    """A received message to delete, or whose visibility is to change."""
+
     receipt_handle: str = ""
     visibility_timeout: int | None = None
 
 
-class SendBatch(OfQueue):
-    entries: list[Send] = []
+class SendBatch(QueueRequest):
+    entries: list[SendEntry] = []
 
 
-class SettleBatch(OfQueue):
-    entries: list[Settle] = []
+class ReceiptBatch(QueueRequest):
+    entries: list[ReceiptEntry] = []
 
 
-class Receive(OfQueue):
+class ReceiveRequest(QueueRequest):
     attribute_names: list[str] | None = None
     message_system_attribute_names: list[str] | None = None
     message_attribute_names: list[str] | None = None
@@ -69,43 +80,45 @@ class Receive(OfQueue):
     receive_request_attempt_id: str | None = None
 
 
-class Named(Shape):
+class QueueNameRequest(Shape):
     queue_name: str
 
 
-class Create(Named):
+class CreateQueueRequest(QueueNameRequest):
     attributes: dict[str, str] = {}
     tags: dict[str, str] = msgspec.field(default_factory=dict, name="tags")
 
 
-class Listing(Shape):
+class ListQueuesRequest(Shape):
     queue_url: str = ""
     queue_name_prefix: str = ""
     next_token: str | None = None
     max_results: int | None = None
 
 
-class GetAttributes(OfQueue):
+class GetAttributes(QueueRequest):
     attribute_names: list[str] = []
 
 
-class SetAttributes(OfQueue):
+class SetAttributes(QueueRequest):
     attributes: dict[str, str]
 
 
-class Tag(OfQueue):
+class TagRequest(QueueRequest):
     tags: dict[str, str]
 
 
-class Untag(OfQueue):
+class UntagRequest(QueueRequest):
     tag_keys: list[str]
 
 
-class Labelled(OfQueue):
+class LabelRequest(QueueRequest):
+    """A request about the statement with this label in a queue's policy."""
+
     label: str
 
 
-class Permission(Labelled):
+class PermissionRequest(LabelRequest):
     actions: list[str]
     accounts: list[str] = msgspec.field(name="AWSAccountIds")
 
@@ -126,22 +139,25 @@ class CancelMove(Shape):
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    """Count without decoding, because millions of tiny values would take 30 times their size in memory."""
-    if body.count(b",") + body.count(b"[") + body.count(b"{") <= _VALUES:
+    """Return whether a JSON body has too many values.
+
+    They are counted without decoding, because millions of tiny values would take 30 times their size in memory.
+    """
+    if body.count(b",") + body.count(b"[") + body.count(b"{") <= _MAX_JSON_VALUES:
         return False
-    parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * _VALUES)
-    return sum(map(b"".join(parts[::2]).count, b",[{")) > _VALUES  # the even parts are outside of strings
+    parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * _MAX_JSON_VALUES)
+    return sum(map(b"".join(parts[::2]).count, b",[{")) > _MAX_JSON_VALUES  # the even parts are outside of strings
 
 
 def _without_nulls(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """In the protocols of AWS, a null stands for an absent field."""
+    """Build an object without its null fields. In the protocols of AWS, a null stands for an absent field."""
     return {name: value for name, value in pairs if value is not None}
 
 
-def decode(body: bytes, shape: type[T]) -> T:
+def decode(body: bytes, shape: type[RequestT]) -> RequestT:
     """Return a request, or raise `SqsError`."""
-    if len(body) > _VALUES and _has_too_many_values(body):
-        raise SqsError("SerializationException", f"The request has more than {_VALUES} JSON values.")
+    if len(body) > _MAX_JSON_VALUES and _has_too_many_values(body):
+        raise SqsError("SerializationException", f"The request has more than {_MAX_JSON_VALUES} JSON values.")
     try:
         try:
             return msgspec.json.decode(body or b"{}", type=shape)
@@ -151,7 +167,7 @@ def decode(body: bytes, shape: type[T]) -> T:
             return msgspec.json.decode(re.sub("[\ud800-\udfff]", "\uffff", text), type=shape)
     except msgspec.ValidationError as error:
         if absent := re.match(r"Object missing required field `(\w+)`", str(error)):
-            raise missing(absent[1]) from None
+            raise missing_parameter(absent[1]) from None
         raise SqsError("InvalidParameterValueException", f"{error}.") from None
     except (ValueError, RecursionError) as error:
         raise SqsError("SerializationException", f"The request is not valid JSON: {error}.") from None

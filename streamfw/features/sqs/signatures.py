@@ -17,7 +17,7 @@ from streamfw.errors import ConfigError
 
 from .errors import SqsError
 
-_SKEW: Final = 900  # seconds
+_MAX_CLOCK_SKEW_SECONDS: Final = 900
 _AUTHORIZATION: Final = re.compile(
     rb"AWS4-HMAC-SHA256 +Credential=([^/]{1,128})/(\d{8}/[\w-]{0,64}/sqs/aws4_request), *"
     rb"SignedHeaders=([^, ]{1,2000}), *Signature=([0-9a-f]{64})"
@@ -25,19 +25,23 @@ _AUTHORIZATION: Final = re.compile(
 
 
 def parse_keys(text: str | None) -> dict[bytes, bytes]:
-    """Return the secrets of the setting ``sqs_credentials`` by their ids. Raises `ConfigError`, which quotes none."""
+    """Return the secrets of the setting ``sqs_credentials`` by their ids.
+
+    Raises `ConfigError`, which quotes no secret.
+    """
     keys: dict[bytes, bytes] = {}
     for number, pair in enumerate(() if text is None else text.split(","), 1):
-        found = re.fullmatch(rb"([\w.-]{1,128}):([!-~]+)", pair.strip().encode(errors="surrogateescape"))
-        if found is None or found[1] in keys:
-            problem = "repeats an id" if found else "is not ID:SECRET in ASCII"
+        match = re.fullmatch(rb"([\w.-]{1,128}):([!-~]+)", pair.strip().encode(errors="surrogateescape"))
+        if match is None or match[1] in keys:
+            problem = "repeats an id" if match else "is not ID:SECRET in ASCII"
             raise ConfigError("sqs_credentials", f"key {number} {problem}; write ID:SECRET,ID2:SECRET2")
-        keys[found[1]] = found[2]
+        keys[match[1]] = match[2]
     return keys
 
 
 @lru_cache(maxsize=256)
 def _signer(secret: bytes, scope: bytes) -> hmac.HMAC:
+    """Return an HMAC with the signing key that is derived from a secret and a credential scope. Callers copy it."""
     key = b"AWS4" + secret
     for part in scope.split(b"/"):
         key = hmac.digest(key, part, "sha256")
@@ -45,13 +49,16 @@ def _signer(secret: bytes, scope: bytes) -> hmac.HMAC:
 
 
 def _canonical_target(path: bytes, query: bytes) -> bytes:
+    """Return the lines for the path and the query in the canonical request."""
     if path == b"/" and not query:
         return b"/\n"
-    normal = posixpath.normpath(b"/" + path.lstrip(b"/")).rstrip(b"/") + (b"/" if path.endswith(b"/") else b"")
+    normal_path = posixpath.normpath(b"/" + path.lstrip(b"/")).rstrip(b"/") + (b"/" if path.endswith(b"/") else b"")
     pairs = [
-        [quote(unquote_to_bytes(part), "") for part in one.partition(b"=")[::2]] for one in query.split(b"&") if one
+        [quote(unquote_to_bytes(part), "") for part in parameter.partition(b"=")[::2]]
+        for parameter in query.split(b"&")
+        if parameter
     ]
-    return f"{quote(normal)}\n{'&'.join(map('='.join, sorted(pairs)))}".encode()
+    return f"{quote(normal_path)}\n{'&'.join(map('='.join, sorted(pairs)))}".encode()
 
 
 class Signature:
@@ -60,32 +67,39 @@ class Signature:
     def __init__(self, keys: Mapping[bytes, bytes], headers: Mapping[bytes, bytes]) -> None:
         if b"authorization" not in headers:
             raise SqsError("MissingAuthenticationToken", "The request is not signed. Give the client a key.", 403)
-        if (found := _AUTHORIZATION.fullmatch(headers[b"authorization"])) is None:
+        if (match := _AUTHORIZATION.fullmatch(headers[b"authorization"])) is None:
             raise SqsError("IncompleteSignature", "Authorization is not Signature Version 4 for the service sqs.")
-        key, self._scope, self._signed, self._given = found.groups()
-        if key not in keys:
+        key_id, self._scope, self._signed_headers, self._client_signature = match.groups()
+        if key_id not in keys:
             raise SqsError("InvalidClientTokenId", "The access key id is not among this server's sqs_credentials.", 403)
-        self._secret = keys[key]
+        self._secret = keys[key_id]
         self._headers = headers
-        self._names = self._signed.split(b";")
-        if b"host" not in self._names or b"x-amz-target" not in self._names:
+        self._signed_names = self._signed_headers.split(b";")
+        if b"host" not in self._signed_names or b"x-amz-target" not in self._signed_names:
             raise SqsError("IncompleteSignature", "The headers Host and X-Amz-Target must be signed.")
         self._date = headers.get(b"x-amz-date", b"")
         try:
             age = time.time() - datetime.fromisoformat(self._date.decode()).timestamp()
         except (ValueError, OverflowError):
             raise SqsError("IncompleteSignature", "X-Amz-Date must be a time such as 20250131T120000Z.") from None
-        if abs(age) > _SKEW or self._date[:8] != self._scope[:8]:
+        if abs(age) > _MAX_CLOCK_SKEW_SECONDS or self._date[:8] != self._scope[:8]:
             text = "Signature expired: its time must be within 15 minutes of the server's. Check both clocks."
             raise SqsError("SignatureDoesNotMatch", text, 403)
 
     def verify(self, path: bytes, query: bytes, body: bytes) -> None:
-        """Check it against the raw request."""
-        lines = [b"%b:%b" % (name, b" ".join(self._headers.get(name, b"").split())) for name in self._names]
-        parts = [b"POST", _canonical_target(path, query), *lines, b"", self._signed, sha256(body).hexdigest().encode()]
-        request = sha256(b"\n".join(parts)).hexdigest().encode()
+        """Check the signature against the raw request."""
+        lines = [b"%b:%b" % (name, b" ".join(self._headers.get(name, b"").split())) for name in self._signed_names]
+        parts = [
+            b"POST",
+            _canonical_target(path, query),
+            *lines,
+            b"",
+            self._signed_headers,
+            sha256(body).hexdigest().encode(),
+        ]
+        request_hash = sha256(b"\n".join(parts)).hexdigest().encode()
         signer = _signer(self._secret, self._scope).copy()
-        signer.update(b"\n".join((b"AWS4-HMAC-SHA256", self._date, self._scope, request)))
-        if not hmac.compare_digest(signer.hexdigest().encode(), self._given):
+        signer.update(b"\n".join((b"AWS4-HMAC-SHA256", self._date, self._scope, request_hash)))
+        if not hmac.compare_digest(signer.hexdigest().encode(), self._client_signature):
             text = "The signature does not match. Check the secret key, and that a proxy keeps the Host and the path."
             raise SqsError("SignatureDoesNotMatch", text, 403)

@@ -13,16 +13,19 @@ from functools import partial
 from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.marks import owner_name
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.inbox.after_verdict import Succeeded
+from streamfw.inbox.after_verdict import HasSucceeded
 from streamfw.inbox.locks import IdLock
 from streamfw.message import Message
 from streamfw.outcome import Retry
 
-from .base import Mode
+from .base import BaseMode
 
 
-class ClaimMode(Mode):
-    """The store answers with the ids that are *taken*: 0 for a mark, or the seconds left of another process's claim."""
+class ClaimMode(BaseMode):
+    """An inbox that claims ids.
+
+    The store replies with the ids that are *taken*: 0 for a mark, or the seconds left of another process's claim.
+    """
 
     guarantee = "one process at a time handles a message, and again only if it dies before its mark"
 
@@ -30,46 +33,47 @@ class ClaimMode(Mode):
         """Claim the ids. If another process works on one, retry the call later without using an attempt."""
         state = self.state
         taken = await self.follower.taken(partial(state.marks.taken, self.consumer, state.owner), ids, first)
-        if not any(taken.values()) and (wanted := [identity for identity in ids if identity not in taken]):
-            taken.update(await self._claim(wanted))
-            lock.claimed |= set(wanted).difference(taken)
+        if not any(taken.values()) and (to_claim := [identity for identity in ids if identity not in taken]):
+            taken.update(await self._claim(to_claim))
+            lock.claimed |= set(to_claim).difference(taken)
 
         if claims_of_others := [seconds for seconds in taken.values() if seconds]:
             self.follower.note(won=0, lost=len(claims_of_others))
-            left = min(claims_of_others)
-            age = state.term - left  # a young claim is probably finished soon
-            raise Retry(after=min(left + 0.05, max(state.retry_after, age)), counted=False)
+            seconds_left = min(claims_of_others)
+            age = state.claim_seconds - seconds_left  # a young claim is probably finished soon
+            raise Retry(after=min(seconds_left + 0.05, max(state.retry_after, age)), counted=False)
         return lock.claimed.intersection(ids)
 
     async def _claim(self, ids: Sequence[str]) -> Mapping[str, float]:
+        """Claim ids in the store, and return those that are taken already."""
         state = self.state
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            taken = await state.watched(state.marks.claim(self.consumer, ids, state.owner, state.term))
+            taken = await state.await_store(state.marks.claim(self.consumer, ids, state.owner, state.claim_seconds))
         except BrokerRefused as error:
             if not owner_name(state.owner):
                 raise
-            # A newer process has our name. It gets the messages, so this one ends, and no attempt is counted.
-            state.replaced = error
-            state.ending.set()
+            # A newer process has our name. It gets the messages, so this one stops, and no attempt is counted.
+            state.replaced_error = error
+            state.stopping.set()
             raise Retry(after=state.lease, counted=False) from error
         if taken:
-            self.follower.collided(time.monotonic() - began)
+            self.follower.collided(time.monotonic() - started_at)
         return taken
 
-    async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
-        """Mark the messages that have succeeded, and give up the claims of the others."""
+    async def finish(self, lock: IdLock, succeeded: HasSucceeded) -> None:
+        """Mark the messages that have succeeded, and release the claims of the others."""
         state = self.state
-        if done := lock.done(succeeded):
-            await state.written(partial(state.marks.finish, self.consumer, done, state.owner))
-        if failed := sorted(lock.claimed.difference(done)):
+        if done_ids := lock.succeeded_ids(succeeded):
+            await state.write_with_retries(partial(state.marks.finish, self.consumer, done_ids, state.owner))
+        if failed := sorted(lock.claimed.difference(done_ids)):
             with suppress(BrokerError):  # the claims expire, and the handler's own outcome counts
-                await state.watched(state.marks.release(self.consumer, failed, state.owner))
+                await state.await_store(state.marks.release(self.consumer, failed, state.owner))
 
     async def mark_failed(self, identity: str) -> bool:
-        """See `Mode.mark_failed`."""
+        """Claim and mark a dead letter or a dropped message. Return False if another process has claimed it."""
         state = self.state
-        if taken := await state.marks.claim(self.consumer, [identity], state.owner, state.term):
+        if taken := await state.marks.claim(self.consumer, [identity], state.owner, state.claim_seconds):
             return taken[identity] == 0
         await state.marks.finish(self.consumer, [identity], state.owner)
         return True

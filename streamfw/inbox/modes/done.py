@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from functools import partial
 
 from streamfw.broker import UnitOfWork
-from streamfw.inbox.after_verdict import Succeeded
+from streamfw.inbox.after_verdict import HasSucceeded
 from streamfw.inbox.locks import IdLock
 from streamfw.message import Message
 
-from .base import Mode
+from .base import BaseMode
 
 
-class DoneMode(Mode):
-    """Uses the store outside of any transaction of the handler."""
+class DoneMode(BaseMode):
+    """An inbox that uses the store outside of any transaction of the handler."""
 
     guarantee = "a handled message is not handled again, unless the process dies before its mark"
 
@@ -25,12 +25,12 @@ class DoneMode(Mode):
         """Return the ids without a mark. The follower may already know of some marks."""
         state = self.state
         taken = await self.follower.taken(partial(state.marks.taken, self.consumer, state.owner), ids, first)
-        new = {identity for identity in ids if taken.get(identity) != 0}
-        if new:
-            new.difference_update(await state.watched(state.marks.known(self.consumer, list(new))))
-        return new
+        new_ids = {identity for identity in ids if taken.get(identity) != 0}
+        if new_ids:
+            new_ids.difference_update(await state.await_store(state.marks.known(self.consumer, list(new_ids))))
+        return new_ids
 
-    async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
+    async def finish(self, lock: IdLock, succeeded: HasSucceeded) -> None:
         """Mark the messages that have succeeded."""
-        if done := lock.done(succeeded):
-            await self.state.written(partial(self.state.marks.add, self.consumer, done))
+        if done_ids := lock.succeeded_ids(succeeded):
+            await self.state.write_with_retries(partial(self.state.marks.add, self.consumer, done_ids))

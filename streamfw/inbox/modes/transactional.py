@@ -12,10 +12,10 @@ commit, the redelivered message finds the mark.
 A copy in another process waits at its insert until the first transaction has ended.
 A copy in this process waits for the `IdLock` instead, and is retried later if that takes long.
 
-`Mode.call` takes that lock, calls `find_new`, and then calls the handler without the duplicates.
+`BaseMode.call` takes that lock, calls `find_new`, and then calls the handler without the duplicates.
 
 *Early marks* only save a round trip. Postgres sends the insert together with ``BEGIN``, and `find_new` then gets the
-stored answer. If middleware keeps a message from reaching the inbox, the store deletes its early mark again.
+stored result. If middleware keeps a message from reaching the inbox, the store deletes its early mark again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from functools import partial
 
 from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.marks import MarkId
-from streamfw.inbox.after_verdict import Succeeded, open_verdict
+from streamfw.inbox.after_verdict import HasSucceeded, current_verdict_owner
 from streamfw.inbox.identity import failure_mark
 from streamfw.inbox.locks import IdLock
 from streamfw.message import Message, MessageBatch
@@ -34,14 +34,14 @@ from streamfw.message.delivery import Delivery
 from streamfw.unit_of_work import Steps
 from streamfw.vocabulary.middleware import Next
 
-from .base import Mode
+from .base import BaseMode
 
 
-class TransactionalMode(Mode):
-    """The methods are in the order in which a message meets them.
+class TransactionalMode(BaseMode):
+    """An inbox whose marks are rows of the handler's transaction. The methods are in the order in which they run.
 
-    A transaction's `Steps` run after its end. They also stand for it as the holder of a lock, which `open_verdict`
-    returns. The `follower` matters only in a fan-out, where every process reads every message.
+    A transaction's `Steps` are callbacks that run after its end. They also stand for it as the holder of a lock, which
+    `current_verdict_owner` returns. The `follower` matters only in a fan-out, where every process reads every message.
     """
 
     guarantee = "effects in that database happen once"
@@ -54,6 +54,7 @@ class TransactionalMode(Mode):
         """
         locks = self.state.locks
         try:
+            # Reversed, so that the first message with a key wins below.
             ids = list(filter(None, map(self.identify, reversed(messages))))
             by_key = {(self.consumer, MarkId.of(identity).message_id): identity for identity in ids}
         except (Exception, asyncio.CancelledError, SystemExit):
@@ -66,34 +67,40 @@ class TransactionalMode(Mode):
         marks = self.state.marks.early(self.consumer, list(by_key.values()))
         if marks is not None and steps is not None:
             lock = locks.enter(set(by_key), holder=steps)
-            lock.early = tuple(messages)
+            lock.marked_early = tuple(messages)
             release = partial(locks.release, lock)
             steps.waiting.append((release, release))  # after a commit, and after a rollback
         return marks
 
-    def call_as_outermost(self, given: Delivery | MessageBatch, call_next: Next) -> Awaitable[object]:
-        """A shortcut for `call`. No middleware can change or repeat the call, so a new early mark decides."""
-        if self.follower.unmarked or not self._keep_early_mark(given):
-            return self.call(given, call_next)
-        self.follower.note(won=1, lost=0)
-        return call_next(given)
+    def call_as_outermost(self, message_or_batch: Delivery | MessageBatch, call_next: Next) -> Awaitable[object]:
+        """Do what `call` does, for an inbox that is the outermost middleware.
 
-    def _keep_early_mark(self, given: Delivery | MessageBatch) -> bool:
+        No middleware can then change or repeat the call, so a new early mark is enough to call the handler at once.
+        """
+        if self.follower.unmarked or not self._keep_early_mark(message_or_batch):
+            return self.call(message_or_batch, call_next)
+        self.follower.note(won=1, lost=0)
+        return call_next(message_or_batch)
+
+    def _keep_early_mark(self, message_or_batch: Delivery | MessageBatch) -> bool:
         """Return True if the transaction has only this message, and has begun with a new mark for it."""
-        lock = self.state.locks.by_holder.get(open_verdict())
-        if lock is None or len(lock.early) != 1 or lock.early[0] is not given:
+        lock = self.state.locks.by_holder.get(current_verdict_owner())
+        if lock is None or len(lock.marked_early) != 1 or lock.marked_early[0] is not message_or_batch:
             return False
-        return self.state.marks.keep_early(given.unit.terms.marks)
+        return self.state.marks.keep_early(message_or_batch.unit.terms.marks)
 
     async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
         """Insert the marks in the transaction. Health ignores an error here, because a conflict is no outage."""
         return set(await self.state.marks.add(self.consumer, ids, unit))
 
-    async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
+    async def finish(self, lock: IdLock, succeeded: HasSucceeded) -> None:
         """Store nothing. The commit or the rollback has already decided about the marks."""
 
     async def mark_failed(self, identity: str) -> bool:
-        """Only in a fan-out; see `Mode.mark_failed`. A further tag tells this mark from that of a commit."""
+        """Mark a dead letter or a dropped message of a fan-out.
+
+        A further tag distinguishes this mark from a commit's.
+        """
         if isinstance(identity, MarkId) and identity.former is None:
             identity.former = failure_mark(identity).tag  # A store adds it only if the message has no mark yet.
         return await super().mark_failed(identity)

@@ -13,17 +13,17 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate
 
 from streamfw.app.advice import ADVISERS
-from streamfw.app.sandbox import Seam
+from streamfw.app.sandbox import SandboxState
 from streamfw.config.reading import use_defaults
 from streamfw.orm.base import Orm
 from streamfw.orm.django import Database
 from streamfw.util.django_setup import has_tasks
 
 from .checks import check_brokers, check_imports, check_tables
-from .connections import look_after_connections
+from .connections import manage_connections
 from .migrating import create_tables
 from .pools import check_pools, pool_advice
-from .real_databases import note_real_databases
+from .real_databases import record_real_databases
 from .write_locks import lock_at_begin
 
 
@@ -35,16 +35,16 @@ class StreamfwConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     verbose_name = "streamfw"
 
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
-        """Do what a build needs, because the models or the `ready` of an earlier application may build an app."""
+        """Set up what a build needs, because the models or the `ready` of an earlier application may build an app."""
         super().__init__(app_name, app_module)
         _use_settings()
-        note_real_databases()
+        record_real_databases()
         Orm.implicit = Database
 
     def ready(self) -> None:
-        """Called by Django when all models are loaded."""
+        """Connect our signal receivers and register our checks. Django calls this when all models are loaded."""
         _use_settings()
-        look_after_connections()
+        manage_connections()
         setting_changed.connect(_on_override)
         connection_created.connect(lock_at_begin)
         pre_migrate.connect(create_tables, sender=self)
@@ -65,4 +65,4 @@ def _on_override(setting: str, **_: object) -> None:
     """Let apps read their settings again after ``override_settings``."""
     if setting == "STREAMFW":
         _use_settings()
-        Seam.overrides += 1
+        SandboxState.override_count += 1

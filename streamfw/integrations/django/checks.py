@@ -12,36 +12,42 @@ from streamfw.config.brokers import is_django
 from streamfw.errors import ConfigError
 from streamfw.util.django_setup import has_tasks
 
-from .configured import Configured, configured_brokers
-from .migrating import RUNNING, states_in
-from .urls import alias_of, in_memory
+from .configured import ConfiguredBroker, configured_brokers
+from .migrating import RUNNING_MIGRATE, table_states
+from .urls import alias_of, is_in_memory
 
-_DRIVERS = {"postgresql": ("psycopg",), "mysql": ("MySQLdb", "pymysql")}
+_SUPPORTED_DRIVERS = {"postgresql": ("psycopg",), "mysql": ("MySQLdb", "pymysql")}
 
 
 def check_brokers(**_: object) -> list[checks.CheckMessage]:
-    """Return what keeps a database of Django from being a broker."""
+    """Return the problems that keep a database of Django from being a broker."""
     if under_django_tests():  # the settings name test databases, and the brokers are memory
         return []
-    found = [message for one in configured_brokers() if is_django(one.url) for message in _messages(one)]
-    return list({message.msg: message for message in found}.values())
+    messages = [
+        message for broker in configured_brokers() if is_django(broker.url) for message in _check_broker(broker)
+    ]
+    return list({message.msg: message for message in messages}.values())
 
 
 def check_imports(**_: object) -> list[checks.CheckMessage]:
-    """Return the modules `tasks` that a worker could not import."""
+    """Return a warning for each module `tasks` that a worker could not import."""
     if not has_tasks():
         return []
-    from .tasks.loading import SKIPPED, import_tasks
+    from .tasks.loading import SKIPPED_CHECK_ID, import_tasks
 
     # No error, because the machine of a web process may lack what only workers need.
     return [
-        checks.Warning(one.text, one.hint, id="streamfw.W006" if one.is_fatal else SKIPPED) for one in import_tasks()
+        checks.Warning(failure.text, failure.hint, id="streamfw.W006" if failure.is_fatal else SKIPPED_CHECK_ID)
+        for failure in import_tasks()
     ]
 
 
 def check_tables(databases: Collection[str] | None = None, **_: object) -> list[checks.CheckMessage]:
-    """Return the databases in which our tables are not up to date. ``check --database`` gives `databases`."""
-    if RUNNING.get() is not None:  # `migrate` speaks for itself
+    """Return a warning for each database in which our tables are not up to date.
+
+    ``manage.py check --database`` passes `databases`.
+    """
+    if RUNNING_MIGRATE.get() is not None:  # `migrate` reports this itself
         return []
     return [
         checks.Warning(
@@ -50,31 +56,32 @@ def check_tables(databases: Collection[str] | None = None, **_: object) -> list[
             id="streamfw.W005",
         )
         for alias in databases or ()
-        for state in states_in(alias)
+        for state in table_states(alias)
         if state.is_behind and state.is_used
     ]
 
 
-def _messages(one: Configured) -> Iterator[checks.CheckMessage]:
+def _check_broker(broker: ConfiguredBroker) -> Iterator[checks.CheckMessage]:
     try:
-        alias = alias_of(one.url)
-        if in_memory(connections.settings[alias]):  # no error, because such settings often serve builds and tests
+        alias = alias_of(broker.url)
+        if is_in_memory(connections.settings[alias]):  # no error, because such settings often serve builds and tests
             text = f"settings.DATABASES[{alias!r}] is in memory, where no worker can reach its messages."
             yield checks.Warning(text, hint="Give it a file as its NAME.", id="streamfw.W002")
             return
-        one.make()
+        broker.make()
     except (ValueError, ConfigError, ExceptionGroup) as failure:
         for error in failure.exceptions if isinstance(failure, ExceptionGroup) else [failure]:
             hint = "Mend settings.DATABASES, or give the broker a URL of its own."
             yield checks.Error(f"django:// cannot be used: {error}", hint=hint, id="streamfw.E001")
         return
-    yield from _about_database(alias)
+    yield from _check_database(alias)
 
 
-def _about_database(alias: str) -> Iterator[checks.CheckMessage]:
+def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
+    """Yield the problems with the driver and the options of one database."""
     connection = connections[alias]
     driver = connection.Database.__name__.partition(".")[0]
-    if driver not in _DRIVERS.get(connection.vendor, (driver,)):
+    if driver not in _SUPPORTED_DRIVERS.get(connection.vendor, (driver,)):
         yield checks.Error(
             f"settings.DATABASES[{alias!r}] uses the driver {driver}, in whose transactions streamfw cannot publish.",
             hint="pip install 'psycopg[binary]'" if connection.vendor == "postgresql" else "pip install mysqlclient",
@@ -82,7 +89,7 @@ def _about_database(alias: str) -> Iterator[checks.CheckMessage]:
         )
     if (
         connection.vendor == "sqlite"
-        and not _has_the_tasks(alias)  # the backend has its own check
+        and not _stores_tasks(alias)  # the backend has its own check
         and not connection.settings_dict["OPTIONS"].get("transaction_mode")
     ):
         yield checks.Warning(
@@ -92,7 +99,7 @@ def _about_database(alias: str) -> Iterator[checks.CheckMessage]:
         )
 
 
-def _has_the_tasks(alias: str) -> bool:
+def _stores_tasks(alias: str) -> bool:
     if not has_tasks():
         return False
     from .tasks.aliases import database_of_tasks

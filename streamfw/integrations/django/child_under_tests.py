@@ -13,32 +13,35 @@ from streamfw.util.django_setup import set_up_django
 from streamfw.util.django_tests import PytestDjango
 
 from .real_databases import has_test_database
-from .urls import Database, in_memory
+from .urls import DatabaseSettings, is_in_memory
 
 
 def preparation() -> Callable[[], None]:
     """Return the function that a child calls before it imports anything of the project. It can be pickled."""
-    reachable = {
+    test_databases = {
         alias: {key: database[key] for key in ("NAME", "HOST", "PORT", "USER", "PASSWORD") if key in database}
         for alias, database in settings.DATABASES.items()
-        if has_test_database(alias) and not in_memory(database)
+        if has_test_database(alias) and not is_in_memory(database)
     }
-    return partial(_prepare, reachable)
+    return partial(_prepare, test_databases)
 
 
-def _prepare(reachable: Mapping[str, Database]) -> None:
-    """Guard the connections and not the settings, because a project may load its settings in any way."""
+def _prepare(test_databases: Mapping[str, DatabaseSettings]) -> None:
+    """In the child, let Django connect only to these test databases, and set Django up as for tests.
+
+    This guards the connections and not the settings, because a project may load its settings in any way.
+    """
     PytestDjango.loaded = True  # so the brokers in the real databases are memory here too
     connect = BaseDatabaseWrapper.connect
 
     def connect_to_test_database(connection: Any) -> None:
-        if connection.alias not in reachable:
+        if connection.alias not in test_databases:
             raise RuntimeError(
                 f'a handler with run_in="process" and timeout= runs in a child process, which cannot reach a test '
                 f"database of {connection.alias!r}: list it in the test's `databases`, and on SQLite give it a file, "
                 f"with DATABASES[{connection.alias!r}]['TEST'] = {{'NAME': 'test.sqlite3'}}"
             )
-        connection.settings_dict = {**connection.settings_dict, **reachable[connection.alias]}
+        connection.settings_dict = {**connection.settings_dict, **test_databases[connection.alias]}
         connect(connection)
 
     BaseDatabaseWrapper.connect = connect_to_test_database

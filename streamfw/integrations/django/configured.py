@@ -1,4 +1,7 @@
-"""The brokers that a project's settings name. Those in its code are unknown until that is imported."""
+"""Lists the brokers that a Django project's settings name, for checks and migrations.
+
+Brokers that only its code names are unknown until that is imported.
+"""
 
 from __future__ import annotations
 
@@ -7,36 +10,38 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
 from streamfw.util.django_setup import has_tasks
 
 
-class Configured(NamedTuple):
-    """A broker in the settings. `path` is its place there."""
+class ConfiguredBroker(NamedTuple):
+    """A broker in the settings. `path` is the setting that names it, such as ``brokers.default``."""
 
     path: str
     url: str
     options: Mapping[str, Any]
 
     def make(self) -> Broker:
-        """Raises `ConfigError`, or an `ExceptionGroup` of them."""
+        """Create the broker. Raises `ConfigError`, or an `ExceptionGroup` of them."""
         return make_broker(self.path, self.url, self.options)
 
 
-def configured_brokers() -> list[Configured]:
+def configured_brokers() -> list[ConfiguredBroker]:
     """Return the brokers of ``STREAMFW``, the file and the environment, and that of the tasks."""
     settings = read()[0]
     tables = settings.brokers
-    urls = {name: unwrapped(table.get("url", "")) for name, table in tables.items()}
-    found = [Configured(f"brokers.{name}", url, options_for(url, tables[name])) for name, url in urls.items() if url]
+    urls = {name: strip_quotes(table.get("url", "")) for name, table in tables.items()}
+    brokers = [
+        ConfiguredBroker(f"brokers.{name}", url, options_for(url, tables[name])) for name, url in urls.items() if url
+    ]
     if has_tasks():
         from .tasks.database import broker_of_tasks
 
         with suppress(ConfigError):  # the worker and `enqueue` report it
             name, url = broker_of_tasks(settings, {})
             if not urls.get(name):
-                found.append(Configured("TASKS", url, options_for(url, tables.get(name, {}))))
-    return found
+                brokers.append(ConfiguredBroker("TASKS", url, options_for(url, tables.get(name, {}))))
+    return brokers

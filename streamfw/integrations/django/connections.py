@@ -1,4 +1,4 @@
-"""Looks after Django's database connections for handlers, as Django does for requests.
+"""Checks and closes Django's database connections around handlers, as Django does for requests.
 
 Async handlers share one connection, and each transactional worker keeps its own. ``CONN_MAX_AGE`` applies to neither.
 """
@@ -19,28 +19,28 @@ from django.db.transaction import TransactionManagementError
 
 from streamfw.app import stuck
 from streamfw.brokerkit.private.django import CONNECTIONS
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.engine.runtime.offload.around import wrap_calls
 
 from .stuck_tasks import StuckTasks
 
 _STUCK_TASKS = StuckTasks()
-_THREAD = threading.local()
+_THREAD_LOCAL = threading.local()
 
 
-def look_after_connections() -> None:
-    """Do it from now on, in this process."""
-    if CONNECTIONS.warn():
+def manage_connections() -> None:
+    """Install the hooks that check and close connections, for the rest of this process."""
+    if CONNECTIONS.warn():  # Django has the private parts that we use
         wrap_calls(_like_a_request)
-        connection_created.connect(_on_connect)
+        connection_created.connect(_install_health_check)
     else:
         wrap_calls(_closing_old_connections)
-    connection_created.connect(_STUCK_TASKS.note_connection)
+    connection_created.connect(_STUCK_TASKS.record_connection)
     connection_created.connect(_close_with_thread)
-    stuck.KINDS.add(_STUCK_TASKS)
+    stuck.TASK_INTEGRATIONS.add(_STUCK_TASKS)
 
 
-class _OfThread(WeakSet[BaseDatabaseWrapper]):
+class _ThreadConnections(WeakSet[BaseDatabaseWrapper]):
     """Closes the connections of a thread when that ends. Their reference cycles would keep them open."""
 
     def __del__(self) -> None:
@@ -51,12 +51,14 @@ class _OfThread(WeakSet[BaseDatabaseWrapper]):
 
 
 def _close_with_thread(connection: BaseDatabaseWrapper, **_: object) -> None:
+    """Have a new connection closed when its thread ends. Receives ``connection_created``."""
     if threading.current_thread() is not threading.main_thread():
-        vars(_THREAD).setdefault("connections", _OfThread()).add(connection)
+        vars(_THREAD_LOCAL).setdefault("connections", _ThreadConnections()).add(connection)
 
 
 @contextmanager
 def _closing_old_connections() -> Generator[None, None, None]:
+    """Clean up before and after a handler with Django's public functions. The fallback for `_like_a_request`."""
     reset_queries()
     close_old_connections()
     try:
@@ -67,34 +69,39 @@ def _closing_old_connections() -> Generator[None, None, None]:
 
 @contextmanager
 def _like_a_request() -> Generator[None, None, None]:
-    """Do what `reset_queries` and `close_old_connections` do, with one search for this thread's connections."""
-    before = []  # those in a transaction: a test may share its connection with this thread
+    """Clean up before and after a handler, and raise if it has left a transaction open.
+
+    This does what `reset_queries` and `close_old_connections` do, with one search for this thread's connections.
+    """
+    already_in_transaction = []  # a test may share its connection with this thread
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         connection.close_if_unusable_or_obsolete()
-        if _has_heard_from_server(connection) and not connection.is_usable():
+        if _has_pending_input(connection) and not connection.is_usable():
             connection.close()
         if connection.in_atomic_block:
-            before.append(connection)
+            already_in_transaction.append(connection)
     try:
         yield
     finally:
         used = connections.all(initialized_only=True)
-        left_open = [one for one in used if one.in_atomic_block and one not in before]
-        for connection in left_open:
+        leaked = [
+            connection for connection in used if connection.in_atomic_block and connection not in already_in_transaction
+        ]
+        for connection in leaked:
             connection.close()
             del connections[connection.alias]  # Django would never connect this object again
         for connection in used:
-            if connection not in left_open:
+            if connection not in leaked:
                 connection.close_if_unusable_or_obsolete()
-    if left_open:
+    if leaked:
         raise TransactionManagementError(
-            f"the handler has left a transaction of database {left_open[0].alias!r} open, so its writes were rolled "
+            f"the handler has left a transaction of database {leaked[0].alias!r} open, so its writes were rolled "
             "back: enter atomic() by a `with` statement"
         )
 
 
-def _has_heard_from_server(connection: BaseDatabaseWrapper) -> bool:
+def _has_pending_input(connection: BaseDatabaseWrapper) -> bool:
     """Return whether an idle connection has input, as when a server ends it. That needs no round trip."""
     driver = connection.connection
     if not hasattr(driver, "fileno") or not hasattr(select, "poll"):
@@ -106,20 +113,24 @@ def _has_heard_from_server(connection: BaseDatabaseWrapper) -> bool:
     return bool(poll.poll(0))
 
 
-def _on_connect(connection: BaseDatabaseWrapper, **_: object) -> None:
+def _install_health_check(connection: BaseDatabaseWrapper, **_: object) -> None:
+    """Replace a new connection's check before each query by `_close_if_lost`. Receives ``connection_created``."""
     vars(connection)["close_if_health_check_failed"] = partial(_close_if_lost, connection)
 
 
 def _serves_async_handler() -> bool:
-    slot = SLOT.get(None)
+    slot = CURRENT_WORKER.get(None)
     return slot is not None and not slot.in_thread
 
 
 def _close_if_lost(connection: BaseDatabaseWrapper) -> None:
-    """Django calls this before each query. All async handlers share one connection in asgiref's thread, so no moment
-    lies between two of their calls. The connection is examined after an error instead."""
-    in_doubt = connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block
-    if in_doubt and _serves_async_handler():
+    """Close a broken connection of async handlers, and then run Django's own check. Called before each query.
+
+    All async handlers share one connection in asgiref's thread, so there is no moment between two of their calls. The
+    connection is examined after an error instead.
+    """
+    may_be_broken = connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block
+    if may_be_broken and _serves_async_handler():
         if connection.is_usable():
             connection.errors_occurred = False
         else:

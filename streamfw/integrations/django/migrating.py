@@ -1,4 +1,7 @@
-"""Lets ``manage.py migrate`` create and update our tables. That comes first, because data migrations may publish."""
+"""Lets ``manage.py migrate`` create and update streamfw's tables, and reports whether they are up to date.
+
+They are migrated before Django's own, because data migrations may publish.
+"""
 
 from __future__ import annotations
 
@@ -17,32 +20,31 @@ from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.brokers import is_django
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import BrokerError, ConfigError
-from streamfw.util.waiting import run_here, with_loop
+from streamfw.util.waiting import await_with_loop, run_in_this_thread
 
-from .configured import Configured, configured_brokers
+from .configured import ConfiguredBroker, configured_brokers
 from .real_databases import same_database
 from .urls import address_of_database, alias_of
 
 logger = logging.getLogger("streamfw")
 
 
-class Run(NamedTuple):
+class MigrateOptions(NamedTuple):
     """The options of ``migrate`` that ``pre_migrate`` does not pass on."""
 
     fake: bool
 
 
-RUNNING: Final[ContextVar[Run | None]] = ContextVar("migrate", default=None)
+RUNNING_MIGRATE: Final[ContextVar[MigrateOptions | None]] = ContextVar("migrate", default=None)
 """Set while our command ``migrate`` runs."""
 
 
-class State(NamedTuple):
-    """The tables of one broker. `steps`: the missing statements. `error`: why they are unknown. `is_used`: False if
-    the settings do not name the broker, and the database has none of its tables."""
+class TablesState(NamedTuple):
+    """The state of one broker's tables."""
 
-    steps: Sequence[str]
-    error: BrokerError | None
-    is_used: bool
+    steps: Sequence[str]  # the statements that are still to be run
+    error: BrokerError | None  # why those are unknown
+    is_used: bool  # False if the settings do not name the broker, and the database has none of its tables
 
     @property
     def is_behind(self) -> bool:
@@ -51,27 +53,30 @@ class State(NamedTuple):
 
     @property
     def reason(self) -> str:
-        """The end of a sentence that says so."""
+        """The error as the end of a sentence such as "The tables are not up to date", or an empty string."""
         return "" if self.error is None else f": {self.error}"
 
 
-class _Found(NamedTuple):
-    """`named_by`: how the settings name the broker. None: only the code can."""
+class _BrokerInDatabase(NamedTuple):
+    """A broker in one of Django's databases. `named_by`: how the settings name it, or None if only the code can."""
 
     broker: Broker
     named_by: Literal["django://", "URL"] | None
 
 
 def create_tables(using: str, verbosity: int = 1, stdout: TextIO | None = None, **_: object) -> None:
-    """Receives ``pre_migrate``. A failure ends the command only if the settings ask for ``django://`` there."""
-    out = stdout or sys.stdout
-    if (run := RUNNING.get()) is not None and run.fake:
-        if verbosity > 0 and any(state.is_behind for state in states_in(using)):
-            out.write("The tables of streamfw are not up to date, and --fake leaves them so.\n")
+    """Create or update the tables of each broker in a database. Receives ``pre_migrate``.
+
+    A failure ends the command only if the settings name that broker as ``django://``.
+    """
+    output = stdout or sys.stdout
+    if (options := RUNNING_MIGRATE.get()) is not None and options.fake:
+        if verbosity > 0 and any(state.is_behind for state in table_states(using)):
+            output.write("The tables of streamfw are not up to date, and --fake leaves them so.\n")
         return
     for broker, named_by in _brokers_in(using):
         try:
-            run_here(with_loop(_migrate(broker)))
+            run_in_this_thread(await_with_loop(_migrate(broker)))
         except BrokerError as error:
             text = f"the tables of streamfw in database {using!r} are not up to date: {error}"
             if named_by == "django://":
@@ -79,19 +84,19 @@ def create_tables(using: str, verbosity: int = 1, stdout: TextIO | None = None, 
             logger.warning("%s", text)
             continue
         if verbosity > 0:
-            out.write("The tables of streamfw are up to date.\n")
+            output.write("The tables of streamfw are up to date.\n")
 
 
-def states_in(alias: str) -> list[State]:
+def table_states(alias: str) -> list[TablesState]:
     """Return the state of each broker that `create_tables` would update. Nothing is changed."""
     states = []
     for broker, named_by in _brokers_in(alias):
         try:
-            steps = run_here(with_loop(_migrate(broker, plan=True)))
+            steps = run_in_this_thread(await_with_loop(_migrate(broker, plan=True)))
         except BrokerError as error:
-            states.append(State((), error, named_by == "django://"))
+            states.append(TablesState((), error, named_by == "django://"))
         else:
-            states.append(State(steps, None, named_by is not None or _has_tables(broker, alias)))
+            states.append(TablesState(steps, None, named_by is not None or _has_tables(broker, alias)))
     return states
 
 
@@ -104,36 +109,37 @@ def _has_tables(broker: Broker, alias: str) -> bool:
         return cursor.fetchone() is not None
 
 
-def _brokers_in(alias: str) -> list[_Found]:
+def _brokers_in(alias: str) -> list[_BrokerInDatabase]:
     """Return each broker in a database once. The system checks report wrong ones."""
     if under_django_tests():  # brokers are memory, and a live test app creates the tables that it needs
         return []
-    found: dict[str, _Found] = {}
-    for one in _candidates(alias):
-        found.setdefault(one.broker.address(), one)
-    return list(found.values())
+    by_address: dict[str, _BrokerInDatabase] = {}
+    for candidate in _candidate_brokers(alias):
+        by_address.setdefault(candidate.broker.address(), candidate)
+    return list(by_address.values())
 
 
-def _candidates(alias: str) -> Iterator[_Found]:
+def _candidate_brokers(alias: str) -> Iterator[_BrokerInDatabase]:
+    """Yield the brokers that are or may be in a database, with repeats. Those named ``django://`` come first."""
     configured = configured_brokers()
-    for one in sorted(configured, key=lambda one: not is_django(one.url)):
+    for entry in sorted(configured, key=lambda entry: not is_django(entry.url)):
         with suppress(ValueError, ConfigError, ExceptionGroup):
-            if is_django(one.url):
-                if alias_of(one.url) == alias:
-                    yield _Found(one.make(), "django://")
-            elif _is_in(broker := one.make(), alias):
-                yield _Found(broker, "URL")
-    is_in_code = all(one.path != "brokers.default" for one in configured)
-    if is_in_code and router.allow_migrate(alias, "streamfw"):  # it may be App(broker="django://")
+            if is_django(entry.url):
+                if alias_of(entry.url) == alias:
+                    yield _BrokerInDatabase(entry.make(), "django://")
+            elif _is_in_database(broker := entry.make(), alias):
+                yield _BrokerInDatabase(broker, "URL")
+    may_be_in_code = all(entry.path != "brokers.default" for entry in configured)
+    if may_be_in_code and router.allow_migrate(alias, "streamfw"):  # it may be App(broker="django://")
         with suppress(ConfigError, ExceptionGroup):
-            yield _Found(Configured("brokers.default", f"django://{alias}", {}).make(), None)
+            yield _BrokerInDatabase(ConfiguredBroker("brokers.default", f"django://{alias}", {}).make(), None)
 
 
-def _is_in(broker: Broker, alias: str) -> bool:
+def _is_in_database(broker: Broker, alias: str) -> bool:
     return broker.offers(SqlStore) and same_database(broker.address(), address_of_database(connections.settings[alias]))
 
 
 async def _migrate(broker: Broker, plan: bool = False) -> Sequence[str]:
-    """The module of each broker has the function. With `plan`, it only returns the missing statements."""
+    """Call `migrate` in the module of the broker's class. With `plan`, it only returns the missing statements."""
     steps: Sequence[str] = await sys.modules[type(broker).__module__].migrate(broker, plan)
     return steps

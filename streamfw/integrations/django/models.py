@@ -1,4 +1,4 @@
-"""No model has a table. Django sends ``pre_migrate`` only to an application with this module."""
+"""Exists because Django sends ``pre_migrate`` only to an application with this module. No model here has a table."""
 
 from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""Compares the threads of a worker process with the connections in Django's pools."""
+"""Warns if a worker process runs more threads than one of Django's connection pools has connections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from streamfw.errors import StreamError
 from streamfw.util.django_setup import has_tasks
 from streamfw.util.functions import name_of
 
-_DEFAULT_SIZE = 4  # `min_size` of psycopg_pool, which is also the limit unless `max_size` is given
+_DEFAULT_POOL_SIZE = 4  # `min_size` of psycopg_pool, which is also the limit unless `max_size` is given
 
 
 def check_pools(**_: object) -> list[checks.CheckMessage]:
@@ -26,22 +26,26 @@ def check_pools(**_: object) -> list[checks.CheckMessage]:
 
     try:
         worker = app()
-        return list(_warnings(worker.build(), worker.settings))
+        return list(_pool_warnings(worker.build(), worker.settings))
     except (StreamError, ExceptionGroup):  # other checks and the worker report it
         return []
 
 
 def pool_advice(built: Built, settings: Settings) -> list[str]:
     """Return the warnings for an app, with its handlers and ``--only``."""
-    return [f"{one.msg} {one.hint}" for one in _warnings(built, settings) if not one.is_silenced()]
+    return [f"{warning.msg} {warning.hint}" for warning in _pool_warnings(built, settings) if not warning.is_silenced()]
 
 
-def _warnings(built: Built, settings: Settings) -> Iterator[checks.CheckMessage]:
-    threaded = [one.declaration for one in built.declared() if actual_place(one.declaration) == "thread"]
-    threads = min(sum(one.workers for one in threaded), settings.threads)
+def _pool_warnings(built: Built, settings: Settings) -> Iterator[checks.CheckMessage]:
+    threaded = [
+        subscriber.declaration for subscriber in built.declared() if actual_place(subscriber.declaration) == "thread"
+    ]
+    threads = min(sum(declaration.workers for declaration in threaded), settings.threads)
     for alias, size in _pool_sizes().items():
         if threads > size:
-            shares = ", ".join(f"{name_of(one.handler).rpartition('.')[2]}: {one.workers}" for one in threaded)
+            shares = ", ".join(
+                f"{name_of(declaration.handler).rpartition('.')[2]}: {declaration.workers}" for declaration in threaded
+            )
             yield checks.Warning(
                 f"A process runs up to {threads} tasks and handlers in threads ({shares}), but the pool of "
                 f"settings.DATABASES[{alias!r}] has {size} connections. Each keeps its connection until it ends, so "
@@ -52,13 +56,14 @@ def _warnings(built: Built, settings: Settings) -> Iterator[checks.CheckMessage]
 
 
 def _pool_sizes() -> dict[str, int]:
+    """Return the most connections of each pool, by database alias. Under tests there are none."""
     sizes: dict[str, int] = {}
     if under_django_tests():
         return sizes
     for alias, database in connections.settings.items():
         if pool := database["OPTIONS"].get("pool"):
             options = pool if isinstance(pool, Mapping) else {}
-            size = options.get("max_size") or options.get("min_size", _DEFAULT_SIZE)
+            size = options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE)
             if isinstance(size, int) and "oracle" not in database["ENGINE"]:  # Oracle's pool has other options
                 sizes[alias] = size
     return sizes

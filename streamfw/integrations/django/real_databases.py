@@ -1,6 +1,6 @@
-"""Tells Django's real databases from its test databases.
+"""Distinguishes Django's real databases from its test databases, so that tests do not reach real data.
 
-Django overwrites ``NAME`` in the settings when it creates a test database. So the real names are noted before.
+Django overwrites ``NAME`` in the settings when it creates a test database. So the real names are recorded beforehand.
 """
 
 from __future__ import annotations
@@ -20,43 +20,47 @@ from django.conf import settings
 from streamfw.brokerkit.private.django import running_test_class
 from streamfw.errors import ConfigError
 
-from .urls import Database, address_of_database
+from .urls import DatabaseSettings, address_of_database
 
-_PRINT_NAMES: Final = """
+_PRINT_NAMES_SCRIPT: Final = """
 import json, sys
 sys.path[:], sys.argv[:] = json.loads(sys.argv[1])
 from django.conf import settings
 print("\\n" + json.dumps({alias: str(one.get("NAME") or "") for alias, one in settings.DATABASES.items()}))
 """
-_real: dict[str, Database] = {}
+_real_by_alias: dict[str, DatabaseSettings] = {}
 
 
-def note_real_databases() -> None:
-    """Call it before the test databases are created. Later calls change nothing."""
+def record_real_databases() -> None:
+    """Record the settings of the real databases.
+
+    Call it before the test databases are created; later calls change nothing.
+    """
     for alias, database in settings.DATABASES.items():
-        _real.setdefault(alias, dict(database))
+        _real_by_alias.setdefault(alias, dict(database))
 
 
-def _real_databases() -> Mapping[str, Database]:
-    if not _real:  # our application is not installed, and nothing has imported streamfw in time
+def _real_databases() -> Mapping[str, DatabaseSettings]:
+    if not _real_by_alias:  # our application is not installed, and nothing has imported streamfw in time
         names = _names_in_new_process()
         for alias, database in settings.DATABASES.items():
             guess = str(database.get("NAME") or "").removeprefix("test_")
-            _real[alias] = {**database, "NAME": names.get(alias, guess)}
-    return _real
+            _real_by_alias[alias] = {**database, "NAME": names.get(alias, guess)}
+    return _real_by_alias
 
 
 def _names_in_new_process() -> Mapping[str, str]:
+    """Return the real database names by alias, from a new process that loads the settings again."""
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         return {}
-    command = [sys.executable, "-c", _PRINT_NAMES, json.dumps([list(map(str, sys.path)), sys.argv])]
-    ended = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
-    if ended.returncode:
+    command = [sys.executable, "-c", _PRINT_NAMES_SCRIPT, json.dumps([list(map(str, sys.path)), sys.argv])]
+    process = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
+    if process.returncode:
         raise ConfigError(
             "settings.DATABASES",
             "under tests, its real names are no longer known: add 'streamfw.integrations.django' to INSTALLED_APPS",
         )
-    names: dict[str, str] = json.loads(ended.stdout.splitlines()[-1])
+    names: dict[str, str] = json.loads(process.stdout.splitlines()[-1])
     return names
 
 
@@ -84,28 +88,29 @@ def test_alias_of(address: str) -> str | None:
     return next(_aliases_of(address, settings.DATABASES), None)
 
 
-def _aliases_of(address: str, databases: Mapping[str, Database]) -> Iterator[str]:
+def _aliases_of(address: str, databases: Mapping[str, DatabaseSettings]) -> Iterator[str]:
     for alias, database in databases.items():
         with suppress(ValueError):  # no broker can be there
             if same_database(address, address_of_database(database)):
                 yield alias
 
 
-def same_database(one: str, other: str) -> bool:
+def same_database(address: str, other_address: str) -> bool:
     """Return whether two addresses may be one database. In doubt they are: every socket counts as localhost."""
-    if not one.startswith("sqlite:") or not other.startswith("sqlite:"):
-        return not _places(one).isdisjoint(_places(other))
-    paths = [os.path.realpath(unquote(each.removeprefix("sqlite:///"))) for each in (one, other)]
+    if not address.startswith("sqlite:") or not other_address.startswith("sqlite:"):
+        return not _endpoints(address).isdisjoint(_endpoints(other_address))
+    paths = [os.path.realpath(unquote(url.removeprefix("sqlite:///"))) for url in (address, other_address)]
     return paths[0] == paths[1] or (all(map(os.path.exists, paths)) and os.path.samefile(paths[0], paths[1]))
 
 
-def _places(address: str) -> set[tuple[str, str, str, str]]:
+def _endpoints(address: str) -> set[tuple[str, str, str, str]]:
+    """Return the scheme, host, port and database for each server in an address. Local hosts become ``localhost``."""
     scheme, _, rest = address.partition("?")[0].partition("://")
     servers, _, database = rest.partition("/")
-    places = set()
+    endpoints = set()
     for server in servers.split(","):
         host, _, port = server.rpartition(":")
         if host.startswith(("%2f", "%2F", "127.")) or host in ("0.0.0.0", socket.gethostname().lower()):
             host = "localhost"
-        places.add((scheme, host, port, database))
-    return places
+        endpoints.add((scheme, host, port, database))
+    return endpoints

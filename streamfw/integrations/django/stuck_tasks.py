@@ -1,4 +1,8 @@
-"""Does for a stuck task what its own thread can no longer do. Implements `streamfw.app.stuck.Tasks`."""
+"""Cleans up after a stuck task of Django, whose own thread can no longer do so.
+
+It ends the thread's database sessions, and sends Django's signal for a finished task. Implements
+`streamfw.app.stuck.TaskIntegration`.
+"""
 
 from __future__ import annotations
 
@@ -24,21 +28,27 @@ logger = logging.getLogger("streamfw")
 
 
 class StuckTasks:
-    """Knows the thread of each of Django's connections."""
+    """Remembers the thread of each of Django's connections, so that those of a stuck thread can be ended."""
 
     def __init__(self) -> None:
         self._threads: WeakKeyDictionary[BaseDatabaseWrapper, int] = WeakKeyDictionary()
 
-    def note_connection(self, connection: BaseDatabaseWrapper, **_: object) -> None:
-        """Receives ``connection_created``."""
+    def record_connection(self, connection: BaseDatabaseWrapper, **_: object) -> None:
+        """Record that a new connection belongs to the current thread. Receives ``connection_created``."""
         self._threads[connection] = threading.get_ident()
 
     def includes(self, handler: Callable[..., object]) -> bool:
-        """See `Tasks.includes`. A test runner is never started again."""
-        return any(handler is one for one in TASK_HANDLERS) and not under_django_tests()
+        """Return whether a handler runs Django's tasks.
 
-    def cut_off(self, thread: int) -> None:
-        """See `Tasks.cut_off`. If the thread wakes, it can neither commit nor go on outside of its transaction."""
+        Under tests none counts, because a test runner is never restarted.
+        """
+        return any(handler is task_handler for task_handler in TASK_HANDLERS) and not under_django_tests()
+
+    def end_transactions(self, thread: int) -> None:
+        """End the database sessions of a thread.
+
+        If it wakes, it can neither commit nor go on outside of its transaction.
+        """
         for reference in self._threads.keyrefs():  # a copy, because other threads may connect meanwhile
             connection = reference()
             if connection is None or self._threads.get(connection) != thread:
@@ -52,13 +62,16 @@ class StuckTasks:
                     continue
             self._threads.pop(connection, None)
 
-    def failed(self, message: Delivery, error: Exception) -> None:
-        """See `Tasks.failed`. Django logs the current exception of ``task_finished``."""
+    def report_failure(self, message: Delivery, error: Exception) -> None:
+        """Send ``task_finished`` for a task that has failed for good.
+
+        The error is raised around the signal, because Django logs the current exception.
+        """
         from .tasks.api import base, signals
 
         backends = import_module(base.__name__.removesuffix(".base")).task_backends
         for backend in (backends[alias] for alias in task_aliases()):
-            with suppress(Exception):  # it is a task of another alias, or the database is away
+            with suppress(Exception):  # it is a task of another alias, or the database is unreachable
                 result = backend.get_result(message.message_id)
                 if result.is_finished:
                     try:
@@ -69,6 +82,9 @@ class StuckTasks:
 
 
 def _end_session(connection: BaseDatabaseWrapper) -> None:
+    """End a connection's transaction from another thread: by a rollback on SQLite, and otherwise by ending
+    its session.
+    """
     driver = connection.connection
     if driver is None:
         return
@@ -86,9 +102,9 @@ def _end_session(connection: BaseDatabaseWrapper) -> None:
         with closing(connections.create_connection(connection.alias)) as other, other.cursor() as cursor:
             cursor.execute("kill %s", [driver.thread_id()])
     elif connection.vendor == "postgresql" and not driver.closed:
-        with socket.socket(fileno=os.dup(driver.fileno())) as same:
+        with socket.socket(fileno=os.dup(driver.fileno())) as duplicate:
             driver.cancel()  # the server would notice a closed socket only after the statement
-            same.shutdown(socket.SHUT_RDWR)
+            duplicate.shutdown(socket.SHUT_RDWR)
 
 
 def _interrupt(driver: sqlite3.Connection) -> None:

@@ -5,18 +5,21 @@ from __future__ import annotations
 from django.db import models
 
 
-class _NoRows(models.Manager):  # type: ignore[misc]  # Django has no types
+class _EmptyManager(models.Manager):  # type: ignore[misc]  # Django has no types
     def get_queryset(self) -> models.QuerySet:
         return super().get_queryset().none()
 
 
 class Task(models.Model):  # type: ignore[misc]
-    """It has no table, and its queries are empty without asking the database. So ``dumpdata`` finds no rows."""
+    """A task in the admin. It has no table, and its queries are empty without reaching the database.
+
+    So ``dumpdata`` finds no rows.
+    """
 
     id = models.CharField(primary_key=True, max_length=255)
     name = models.TextField()
 
-    objects = _NoRows()
+    objects = _EmptyManager()
 
     class Meta:
         app_label = "streamfw"

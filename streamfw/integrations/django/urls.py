@@ -1,6 +1,6 @@
 """Turns ``django://`` and ``django://alias`` into the URL of that database in Django's settings.
 
-Every function raises `ValueError`, which never shows a password.
+This has nothing to do with URL routing. Errors are `ValueError`, and never show a password.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from django.db.utils import load_backend
 from streamfw.config.brokers import make_broker
 from streamfw.errors import ConfigError
 
-Database = Mapping[str, Any]
+DatabaseSettings = Mapping[str, Any]
 """One entry of ``settings.DATABASES``."""
 
-USED: Final[set[str]] = set()
+BROKER_ALIASES: Final[set[str]] = set()
 """The aliases that ``django://`` has named in this process."""
 
 _VENDORS: Final = {
@@ -37,18 +37,18 @@ _VENDORS: Final = {
     "django.db.backends.sqlite3": "sqlite",
     "django.contrib.gis.db.backends.spatialite": "sqlite",
 }
-# Options that shape Django's own sessions, and say nothing about the way to the database.
-_OF_POSTGRES_SESSIONS: Final = (
+# Options that configure Django's own sessions, and say nothing about how to reach the database.
+_POSTGRES_SESSION_OPTIONS: Final = (
     *("pool", "isolation_level", "server_side_binding", "cursor_factory", "prepare_threshold", "context"),
     *("row_factory", "autocommit", "client_encoding", "fallback_application_name", "tcp_user_timeout"),
 )
-_OF_MYSQL_SESSIONS: Final = (
+_MYSQL_SESSION_OPTIONS: Final = (
     *("pool", "isolation_level", "init_command", "sql_mode", "charset", "collation", "use_unicode", "conv"),
     *("cursorclass", "client_flag", "autocommit", "compress", "local_infile", "multi_statements", "binary_prefix"),
     *("read_timeout", "write_timeout", "max_allowed_packet", "program_name", "auth_plugin", "use_pure"),
     *("raise_on_warnings", "read_default_group"),
 )
-_OF_THE_PLACE: Final = (
+_ADDRESS_OPTIONS: Final = (
     *("host", "hostaddr", "port", "dbname", "database", "db", "user", "unix_socket"),
     *("read_default_file", "read_default_group"),
 )
@@ -67,33 +67,33 @@ def alias_of(url: str) -> str:
     """Return the alias that ``django://alias?options`` names."""
     alias = unquote(url.partition("://")[2].partition("?")[0].removesuffix("/")) or "default"
     try:
-        known = list(connections)
+        aliases = list(connections)
     except ImproperlyConfigured:
         raise ValueError(
             "django:// needs Django's settings: use `python manage.py streamfw`, or set DJANGO_SETTINGS_MODULE"
         ) from None
-    if alias in known:
+    if alias in aliases:
         return alias
-    if any(mark in alias for mark in ":@/"):
+    if any(character in alias for character in ":@/"):
         raise ValueError("django:// has no login, host or path: write django:// or django://ALIAS")
-    raise ValueError(f"settings.DATABASES has no {alias!r}; it has {', '.join(map(repr, known))}")
+    raise ValueError(f"settings.DATABASES has no {alias!r}; it has {', '.join(map(repr, aliases))}")
 
 
 def url_of(url: str) -> str:
     """Return the URL that ``django://alias?options`` stands for. Its options override those of Django."""
     alias = alias_of(url)
     try:
-        place, _, query = url_of_database(connections.settings[alias]).partition("?")
+        base_url, _, query = url_of_database(connections.settings[alias]).partition("?")
     except ValueError as error:
         raise ValueError(f"settings.DATABASES[{alias!r}] {error}") from None
-    USED.add(alias)
-    own = url.partition("?")[2]
-    overridden = {part.partition("=")[0] for part in own.split("&")}
+    BROKER_ALIASES.add(alias)
+    own_query = url.partition("?")[2]
+    overridden = {part.partition("=")[0] for part in own_query.split("&")}
     kept = [part for part in query.split("&") if part.partition("=")[0] not in overridden]
-    return f"{place}?{'&'.join(filter(None, [*kept, own]))}".removesuffix("?")
+    return f"{base_url}?{'&'.join(filter(None, [*kept, own_query]))}".removesuffix("?")
 
 
-def vendor_of(database: Database) -> str:
+def vendor_of(database: DatabaseSettings) -> str:
     """Return Django's name for the kind of a database. An engine of another package inherits it."""
     engine = database["ENGINE"]
     try:
@@ -102,33 +102,36 @@ def vendor_of(database: Database) -> str:
         raise ValueError(f"has the engine {engine!r}, which Django cannot load") from None
 
 
-def url_of_database(database: Database) -> str:
-    """Return the URL of a broker in this database. The error continues a sentence that begins with the database."""
+def url_of_database(database: DatabaseSettings) -> str:
+    """Return the URL of a broker in this database.
+
+    An error's text has no subject, such as "is read-only", so that the caller can put the database's name before it.
+    """
     translate = _TRANSLATIONS.get(vendor_of(database))
     if translate is None:
         raise ValueError(f"has the engine {database['ENGINE']!r}; a broker needs SQLite, Postgres, MySQL or MariaDB")
     return translate(database)
 
 
-def address_of_database(database: Database) -> str:
+def address_of_database(database: DatabaseSettings) -> str:
     """Return the `Broker.address` that a broker in this database has, even if it could not use all its options."""
     blank = dict.fromkeys(("ENGINE", "NAME", "USER", "PASSWORD", "HOST", "PORT"), "")
-    options = {name: value for name, value in database.get("OPTIONS", {}).items() if name in _OF_THE_PLACE}
+    options = {name: value for name, value in database.get("OPTIONS", {}).items() if name in _ADDRESS_OPTIONS}
     try:
         return make_broker("", url_of_database({**blank, **database, "OPTIONS": options})).address()
     except ConfigError as error:
         raise ValueError(str(error)) from None
 
 
-def in_memory(database: Database) -> bool:
+def is_in_memory(database: DatabaseSettings) -> bool:
     """Return whether this is a database of SQLite without a file."""
     name = str(database["NAME"])
     return vendor_of(database) == "sqlite" and (name.startswith((":memory:", "file::memory:")) or "mode=memory" in name)
 
 
-def _sqlite(database: Database) -> str:
+def _sqlite_url(database: DatabaseSettings) -> str:
     name = str(database["NAME"] or "")
-    if not name or in_memory(database):
+    if not name or is_in_memory(database):
         raise ValueError("is in memory, where no worker can reach it: give it a file as its NAME")
     if name.startswith("file:"):
         parts = urlsplit(name)
@@ -141,13 +144,13 @@ def _sqlite(database: Database) -> str:
     return f"{url}?busy_timeout={min(timeout, 3600)}" if timeout > 15 else url  # never below our own default
 
 
-def _postgres(database: Database) -> str:
-    given = {"dbname": database["NAME"], **database["OPTIONS"]}
-    given |= {name.lower(): database[name] for name in ("USER", "PASSWORD", "HOST", "PORT") if database[name]}
-    options = _texts(given, without=_OF_POSTGRES_SESSIONS)
+def _postgres_url(database: DatabaseSettings) -> str:
+    raw_options = {"dbname": database["NAME"], **database["OPTIONS"]}
+    raw_options |= {name.lower(): database[name] for name in ("USER", "PASSWORD", "HOST", "PORT") if database[name]}
+    options = _as_strings(raw_options, without=_POSTGRES_SESSION_OPTIONS)
     if "assume_role" in options:  # Django's sessions publish into our tables, so that role has to own them
         options["role"] = options.pop("assume_role")
-    if (schema := _own_schema(options.get("options", ""))) is not None:
+    if (schema := _custom_schema(options.get("options", ""))) is not None:
         options["schema"] = f"streamfw_{schema}"
     if options.get("connect_timeout") == "0":  # libpq's word for no limit
         del options["connect_timeout"]
@@ -157,13 +160,15 @@ def _postgres(database: Database) -> str:
     if "host" in options and "/" not in options["host"]:
         hosts = options.pop("host").split(",")
         ports = cycle(options.pop("port", "").split(","))
-        servers = ",".join(map(_server, hosts, ports))
-    return _url("postgres", servers, options.pop("dbname", ""), options)
+        servers = ",".join(map(_host_and_port, hosts, ports))
+    return _build_url("postgres", servers, options.pop("dbname", ""), options)
 
 
-def _own_schema(switches: str) -> str | None:
-    """Return the schema in which a search path puts Django's tables, unless that is the usual one. Sites that share a
-    database in this way must not share their queues."""
+def _custom_schema(switches: str) -> str | None:
+    """Return the schema in which a search path puts Django's tables, or None if that is the usual one.
+
+    `switches` is libpq's parameter ``options``. Sites that share a database in this way must not share their queues.
+    """
     paths = _SEARCH_PATH.findall(switches)
     if not paths:
         return None
@@ -177,28 +182,28 @@ def _own_schema(switches: str) -> str | None:
     return None
 
 
-def _mysql(database: Database) -> str:
-    given = {"database": database["NAME"], "user": database["USER"], "password": database["PASSWORD"]}
-    given |= {"unix_socket" if str(database["HOST"]).startswith("/") else "host": database["HOST"]}
-    given |= {"port": database["PORT"], **database["OPTIONS"]}
-    tls = given.pop("ssl", None)
+def _mysql_url(database: DatabaseSettings) -> str:
+    raw_options = {"database": database["NAME"], "user": database["USER"], "password": database["PASSWORD"]}
+    raw_options |= {"unix_socket" if str(database["HOST"]).startswith("/") else "host": database["HOST"]}
+    raw_options |= {"port": database["PORT"], **database["OPTIONS"]}
+    tls = raw_options.pop("ssl", None)
     if isinstance(tls, Mapping):
-        given |= {f"ssl_{name}": value for name, value in tls.items()}
+        raw_options |= {f"ssl_{name}": value for name, value in tls.items()}
     elif tls not in (None, True, False):
         raise ValueError("has an object as OPTIONS['ssl']; a dict with the files 'ca', 'cert' and 'key' is needed")
-    options = _texts(given, without=_OF_MYSQL_SESSIONS)
+    options = _as_strings(raw_options, without=_MYSQL_SESSION_OPTIONS)
     if "read_default_file" in options:
-        options = _option_file(options.pop("read_default_file"), given.get("read_default_group")) | options
+        options = _read_option_file(options.pop("read_default_file"), raw_options.get("read_default_group")) | options
     options = {_MYSQL_SPELLINGS.get(name, name): value for name, value in options.items()}
-    if mode := _mysql_tls(options, asked=bool(tls)):
+    if mode := _pop_mysql_ssl_mode(options, has_ssl_option=bool(tls)):
         options["ssl_mode"] = mode
     if "user" not in options:
         options["user"] = getpass.getuser()
-    server = _server(options.pop("host", "localhost"), options.pop("port", ""))
-    return _url("mysql", server, options.pop("database", ""), options)
+    server = _host_and_port(options.pop("host", "localhost"), options.pop("port", ""))
+    return _build_url("mysql", server, options.pop("database", ""), options)
 
 
-def _mysql_tls(options: dict[str, str], asked: bool) -> str | None:
+def _pop_mysql_ssl_mode(options: dict[str, str], has_ssl_option: bool) -> str | None:
     """Remove the switches of mysqlclient and PyMySQL from `options`, and return the mode that they mean."""
     names = ("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity", "ssl_check_hostname")
     switches = {name: options.pop(name) in ("True", "1") for name in names if name in options}
@@ -206,15 +211,17 @@ def _mysql_tls(options: dict[str, str], asked: bool) -> str | None:
         return options["ssl_mode"].lower()
     if switches.get("ssl_disabled"):
         return "disabled"
-    by_default = asked and "ca" in options and getattr(sys.modules.get("MySQLdb"), "__name__", "") == "pymysql"
-    if switches.get("ssl_verify_identity") or switches.get("ssl_check_hostname", by_default):
+    verifies_by_default = (
+        has_ssl_option and "ca" in options and getattr(sys.modules.get("MySQLdb"), "__name__", "") == "pymysql"
+    )
+    if switches.get("ssl_verify_identity") or switches.get("ssl_check_hostname", verifies_by_default):
         return "verify_identity"
     if "ca" in options or switches.get("ssl_verify_cert"):
         return "verify_ca"
-    return "required" if asked or "cert" in options else None
+    return "required" if has_ssl_option or "cert" in options else None
 
 
-def _option_file(path: str, group: str | None) -> dict[str, str]:
+def _read_option_file(path: str, group: str | None) -> dict[str, str]:
     """Return the login from a file such as ``my.cnf``."""
     parser = configparser.ConfigParser(allow_no_value=True, strict=False, interpolation=None, comment_prefixes="#;!")
     try:
@@ -222,41 +229,56 @@ def _option_file(path: str, group: str | None) -> dict[str, str]:
             parser.read_file(file)
     except (OSError, ValueError, configparser.Error):  # the parser's error quotes a line
         raise ValueError(f"has OPTIONS['read_default_file'] = {path!r}, which cannot be read as options") from None
-    found: dict[str, str] = {}
+    options: dict[str, str] = {}
     for section in ("client", group):
         if section is not None and parser.has_section(section):
-            found |= {name.replace("-", "_"): _unquoted(value) for name, value in parser[section].items() if value}
-    login = ("host", "port", "user", "password", "database", "socket", "ssl_ca", "ssl_cert", "ssl_key", "ssl_mode")
-    if found.get("host", "localhost") != "localhost":
-        found.pop("socket", None)
-    return {name: value for name, value in found.items() if name in login}
+            options |= {name.replace("-", "_"): _unquoted(value) for name, value in parser[section].items() if value}
+    login_options = (
+        "host",
+        "port",
+        "user",
+        "password",
+        "database",
+        "socket",
+        "ssl_ca",
+        "ssl_cert",
+        "ssl_key",
+        "ssl_mode",
+    )
+    if options.get("host", "localhost") != "localhost":
+        options.pop("socket", None)
+    return {name: value for name, value in options.items() if name in login_options}
 
 
 def _unquoted(value: str) -> str:
     return value[1:-1] if value[0] == value[-1] and value[0] in "'\"" else value
 
 
-def _texts(options: Mapping[str, object], without: tuple[str, ...]) -> dict[str, str]:
+def _as_strings(options: Mapping[str, object], without: tuple[str, ...]) -> dict[str, str]:
+    """Return the options as strings, except empty ones and those in `without`."""
     return {name: str(value) for name, value in options.items() if name not in without and value not in (None, "")}
 
 
-def _server(host: str, port: str) -> str:
+def _host_and_port(host: str, port: str) -> str:
     host = f"[{host}]" if ":" in host and not host.startswith("[") else host
     return f"{host}:{port}" if port else host
 
 
-def _url(scheme: str, servers: str, database: str, options: dict[str, str]) -> str:
+def _build_url(scheme: str, servers: str, database: str, options: dict[str, str]) -> str:
+    """Return a broker's URL. The user and the password move from `options` into its login, and the rest is
+    its query.
+    """
     login = quote(options.pop("user", ""), safe="")
     if "password" in options:
         login += f":{quote(options.pop('password'), safe='')}"
-    place = f"{scheme}://{login}{'@' if login else ''}{servers}/{quote(database, safe='')}"
+    base_url = f"{scheme}://{login}{'@' if login else ''}{servers}/{quote(database, safe='')}"
     if "service" in options and not database:  # asyncpg would read the slash as a name, and ignore that of the service
-        place = place.removesuffix("/")
-    return f"{place}?{urlencode(options, safe='/', quote_via=quote)}".removesuffix("?")
+        base_url = base_url.removesuffix("/")
+    return f"{base_url}?{urlencode(options, safe='/', quote_via=quote)}".removesuffix("?")
 
 
-_TRANSLATIONS: Final[Mapping[str, Callable[[Database], str]]] = {
-    "sqlite": _sqlite,
-    "postgresql": _postgres,
-    "mysql": _mysql,
+_TRANSLATIONS: Final[Mapping[str, Callable[[DatabaseSettings], str]]] = {
+    "sqlite": _sqlite_url,
+    "postgresql": _postgres_url,
+    "mysql": _mysql_url,
 }

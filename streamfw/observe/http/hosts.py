@@ -1,4 +1,6 @@
-"""Checks the Host header. A foreign page can point its own name at a local address (DNS rebinding)."""
+"""Checks the Host header of a request, against DNS rebinding: a foreign web page can point its own name at a local
+address.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,12 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9.]+))(?::\d+)?")
 
 def host_of(header: str) -> str:
     """Return the host of a Host header. Empty unless it may be an address or ``localhost``."""
-    found = _HOST.fullmatch(header.lower())
-    return "" if found is None else found[1] or found[2]
+    match = _HOST.fullmatch(header.lower())
+    return "" if match is None else match[1] or match[2]
 
 
 def is_address(host: str) -> bool:
-    """Return whether no name server decides what a host means."""
+    """Return whether a host is an IP address or ``localhost``. No name server decides what such a host means."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

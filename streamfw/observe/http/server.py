@@ -1,4 +1,4 @@
-"""The port of ``streamfw run --http``.
+"""The HTTP server of ``streamfw run --http``.
 
     GET  /health/live                       200 while each process answers and is not stalled
     GET  /health/ready                      200 while every process can consume and publish
@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from streamfw.errors import ConfigError, StreamError
-from streamfw.observe.health import without_messages
-from streamfw.util.program import program
+from streamfw.observe.health import redacted_subscribers
+from streamfw.util.program import program_name
 
 from .hosts import host_of, is_address, is_loopback
 from .reports import Report, ServedApp, metrics_text, report_of, require_packages
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 
 
 logger = logging.getLogger("streamfw")
-_END: Final = 5.0  # seconds for the last answers
+_SHUTDOWN_SECONDS: Final = 5.0  # for the last responses
 
 
-class Processes(Protocol):
+class ServedProcesses(Protocol):
     """The processes of an app. The server calls these methods in its own event loop."""
 
     async def reports(self) -> Mapping[str, Report]:
@@ -50,29 +50,32 @@ class Processes(Protocol):
         """Pause or resume a subscriber in every process. Raises `ValueError` for an unknown one, and `StreamError`."""
 
 
-class OneProcess:
-    """An app that runs in the event loop `loop` of this process."""
+class SingleProcess:
+    """Implements `ServedProcesses` for an app that runs in the event loop `loop` of this process."""
 
     def __init__(self, app: ServedApp, loop: asyncio.AbstractEventLoop) -> None:
         self._app = app
         self._loop = loop
 
     async def reports(self) -> Mapping[str, Report]:
-        """See `Processes`."""
+        """Return the report of this process, under an empty key."""
         return {"": await asyncio.to_thread(report_of, self._app, self._loop)}
 
     async def set_paused(self, subscriber: str, paused: bool) -> None:
-        """See `Processes`."""
-        work = self._app.pause(subscriber) if paused else self._app.resume(subscriber)
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        """Pause or resume a subscriber in the app's event loop."""
+        coroutine = self._app.pause(subscriber) if paused else self._app.resume(subscriber)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
 
 def _is_paused(subscriber: str, reports: Mapping[str, Report]) -> bool:
-    handlers = [one.handler for report in reports.values() for one in report.activity.subscribers if one.paused]
+    """Return whether any process reports a subscriber as paused. Its name may be given with or without its prefix."""
+    handlers = [
+        activity.handler for report in reports.values() for activity in report.activity.subscribers if activity.paused
+    ]
     return any(subscriber in (handler, handler.rpartition(".")[2]) for handler in handlers)
 
 
-def address_of(text: str) -> tuple[str, int]:
+def parse_address(text: str) -> tuple[str, int]:
     """Return host and port of ``HOST:PORT`` or ``PORT``, which means this machine only. Raises `ConfigError`."""
     host, _, port = text.rpartition(":")
     if not port.isdecimal() or not int(port) < 2**16:
@@ -81,16 +84,16 @@ def address_of(text: str) -> tuple[str, int]:
 
 
 @contextmanager
-def serving(address: str, processes: Processes, token: str | None) -> Generator[int, None, None]:
+def serving(address: str, processes: ServedProcesses, token: str | None) -> Generator[int, None, None]:
     """Serve `processes` at `address` while the context lasts. Yield the port. Without a `token`, subscribers cannot be
     paused. Raises `ConfigError` if the address cannot be used or a package is missing."""
     require_packages()
     import uvicorn
 
-    host, port = address_of(address)
-    listening = listening_at(host, port)
+    host, port = parse_address(address)
+    listener = listen_on(host, port)
     config = uvicorn.Config(
-        _application(processes, token, is_loopback(listening.getsockname()[0])),
+        _make_asgi_app(processes, token, is_loopback(listener.getsockname()[0])),
         log_config=None,
         log_level="warning",
         access_log=False,
@@ -99,19 +102,19 @@ def serving(address: str, processes: Processes, token: str | None) -> Generator[
         timeout_graceful_shutdown=1,
     )
     server = uvicorn.Server(config)
-    thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, name="streamfw-http", daemon=True)
+    thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]}, name="streamfw-http", daemon=True)
     thread.start()
-    port = listening.getsockname()[1]
+    port = listener.getsockname()[1]
     logger.info("health and metrics at http://%s:%d", f"[{host}]" if ":" in host else host, port)
     try:
         yield port
     finally:
         server.should_exit = True
-        thread.join(_END)
-        listening.close()
+        thread.join(_SHUTDOWN_SECONDS)
+        listener.close()
 
 
-def listening_at(host: str, port: int) -> socket.socket:
+def listen_on(host: str, port: int) -> socket.socket:
     """Return a socket that accepts connections. Raises `ConfigError`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -120,44 +123,52 @@ def listening_at(host: str, port: int) -> socket.socket:
         raise ConfigError("http", f"{host}:{port} cannot be used: {error.strerror or error}") from error
 
 
-def _application(processes: Processes, token: str | None, local: bool) -> Starlette:
+def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool) -> Starlette:
+    """Return the endpoints. `is_local`: the server listens on a loopback address."""
     from starlette.applications import Starlette
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
 
     async def live(request: Request) -> Response:
         reports = await processes.reports()
-        ok = all(one.responds and not one.health.is_stalled for one in reports.values())
-        return answer(request, ok, reports)
+        ok = all(report.responds and not report.health.is_stalled for report in reports.values())
+        return health_response(request, ok, reports)
 
     async def ready(request: Request) -> Response:
         reports = await processes.reports()
-        ok = bool(reports) and all(one.responds and one.health.ok for one in reports.values())
-        return answer(request, ok, reports)
+        ok = bool(reports) and all(report.responds and report.health.ok for report in reports.values())
+        return health_response(request, ok, reports)
 
-    def answer(request: Request, ok: bool, reports: Mapping[str, Report]) -> Response:
-        found = [
-            {"worker": worker or None, **_facts(one, may_see_messages(request))} for worker, one in reports.items()
+    def health_response(request: Request, ok: bool, reports: Mapping[str, Report]) -> Response:
+        entries = [
+            {"worker": worker or None, **_health_json(report, may_see_messages(request))}
+            for worker, report in reports.items()
         ]
-        return JSONResponse({"ok": ok, "processes": found}, 200 if ok else 503)
+        return JSONResponse({"ok": ok, "processes": entries}, 200 if ok else 503)
 
     async def metrics(request: Request) -> Response:
         text = await asyncio.to_thread(metrics_text, await processes.reports())
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def has_token(request: Request) -> bool:
-        given = request.headers.get("authorization", "").removeprefix("Bearer ")
-        return token is not None and hmac.compare_digest(given.encode(), token.encode())
+        sent_token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        return token is not None and hmac.compare_digest(sent_token.encode(), token.encode())
 
     def may_see_messages(request: Request) -> bool:
+        """Return whether a response may quote ids, keys and errors of messages.
+
+        A web page must not get them by DNS rebinding.
+        """
         # A dashboard on another machine may use any name. Unlike every browser, it sends none of these headers.
-        program = not local and not any(name in request.headers for name in ("user-agent", "accept", "accept-language"))
-        return is_address(host_of(request.headers.get("host", ""))) or program or has_token(request)
+        is_no_browser = not is_local and not any(
+            name in request.headers for name in ("user-agent", "accept", "accept-language")
+        )
+        return is_address(host_of(request.headers.get("host", ""))) or is_no_browser or has_token(request)
 
     async def activity(request: Request) -> Response:
         if not may_see_messages(request):
             return JSONResponse({"error": "ask for localhost or an IP address, or send the token (http_token)"}, 403)
-        reports = [msgspec.structs.replace(one, metrics=[]) for one in (await processes.reports()).values()]
+        reports = [msgspec.structs.replace(report, metrics=[]) for report in (await processes.reports()).values()]
         return Response(msgspec.json.encode(reports), media_type="application/json")
 
     async def change(request: Request) -> Response:
@@ -176,7 +187,7 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
         except StreamError as error:
             return JSONResponse({"error": str(error)}, 503)
         if verb == "resume" and _is_paused(name, await processes.reports()):
-            reason = f"its group is paused in all processes, until `{program()} resume NAME`"
+            reason = f"its group is paused in all processes, until `{program_name()} resume NAME`"
             return JSONResponse({"subscriber": name, "paused": True, "reason": reason})
         return JSONResponse({"subscriber": name, "paused": verb == "pause"})
 
@@ -191,15 +202,15 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
     )
 
 
-def _facts(report: Report, with_reasons: bool) -> dict[str, Any]:
+def _health_json(report: Report, with_reasons: bool) -> dict[str, Any]:
     """Return the health of a process. Details appear only for what is not healthy or paused, and states only for
     subscribers that are neither idle nor working. Their reasons name keys and errors of messages."""
     health = report.health
     states = health.notable_states(with_reasons)
     details = {
-        kind: {name: one.detail for name, one in found.items() if one.detail}
-        for kind, found in (
-            ("subscribers", health.subscribers if with_reasons else without_messages(health)),
+        section: {name: part.detail for name, part in parts.items() if part.detail}
+        for section, parts in (
+            ("subscribers", health.subscribers if with_reasons else redacted_subscribers(health)),
             ("brokers", health.brokers),
             ("components", health.components),
         )
@@ -209,5 +220,5 @@ def _facts(report: Report, with_reasons: bool) -> dict[str, Any]:
         "responds": report.responds,
         "ready": health.ok,
         "error": health.error,
-        **{kind: found for kind, found in {**details, "states": states}.items() if found},
+        **{section: entries for section, entries in {**details, "states": states}.items() if entries},
     }

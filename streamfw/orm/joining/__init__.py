@@ -5,15 +5,17 @@ Theory of operation
     ``engine.connect()`` returns a *guest*: a further connection of SQLAlchemy on the host's driver connection. Sessions
     get their connections that way, whoever makes them.
 
+    - `loan`: lends the host to the store, and gives each call a scope.
     - `connections`: the guest and the host.
     - `hooks`: lets SQLAlchemy hand out guests.
     - `scope`: the guests of one message or batch, from its first middleware to its verdict.
-    - `ledger`: gives the transactions of guests their meaning, with savepoints.
-    - `turns`: keeps the guests of concurrent tasks from overlapping.
+    - `ledger`: emulates the transactions of guests with savepoints.
+    - `reservations`: keeps the guests of concurrent tasks from overlapping.
     - `listeners`: delays ``after_commit`` until the real commit.
     - `kept_sessions`: follows the sessions that may outlive a failed attempt, and warns of them.
-    - `unflushed`: discards what such an attempt has left unflushed.
-    - `stale`: corrects the objects of sessions that outlive a rollback.
-    - `filters`: keeps the filters of their relationships.
+    - `unflushed_changes`: discards what such an attempt has left unflushed.
+    - `stale_objects`: corrects the objects of sessions that outlive a rollback.
+    - `relationship_filters`: keeps the filters of their relationships.
+    - `stand_ins`: lets the retry load the corrected attributes again.
     - `named_locks`: notices locks that do not end with the transaction.
 """

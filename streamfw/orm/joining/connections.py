@@ -1,4 +1,13 @@
-"""The connections of SQLAlchemy that share a handler's transaction."""
+"""The connections of SQLAlchemy that share a handler's transaction, for ``Sessions(join=True)``.
+
+The transaction runs on the *host* connection. Inside the handler, ``engine.connect()`` returns a *guest*, which uses
+the host's driver connection. A guest's commit sends nothing, and its rollback returns to a savepoint of the
+`SavepointLedger`.
+
+The database does not isolate guests from each other. So a guest holds a `Reservation` from its first write or lock
+until its transaction ends. A task that has waited too long *passes* the holder. If another task changes a table that
+the holder relies on, the holder is *overtaken*, and its next write fails the attempt.
+"""
 
 from __future__ import annotations
 
@@ -22,68 +31,72 @@ from streamfw.brokerkit.private.sqlalchemy import (
 from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.contracts.store.own_commits import without_commits
 from streamfw.errors import BrokerRefused
-from streamfw.orm.effects import NAMED_LOCKS, Effect, Statement, parsed
+from streamfw.orm.effects import NAMED_LOCKS, Effect, ParsedStatement, parse_statement
 from streamfw.orm.escapes import warn_once
-from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions, writers_in
+from streamfw.orm.sqlalchemy_functions import effect_with_functions, forget_functions, writing_functions
 
-from .filters import note_filters
-from .ledger import Work
-from .scope import Scope, current_scope
-from .turns import EVERYTHING, Reservation
+from .filters import record_filters
+from .ledger import GuestTransaction
+from .scope import JoinScope, current_scope
+from .turns import ALL_TABLES, Reservation
 from .unflushed import has_changes
 
 T = TypeVar("T")
-_STRICTNESS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}
+_ISOLATION_RANKS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}
 _CONFLICT: Final = "the database asks to repeat the transaction, and a session cannot do that alone"
 _OVERTAKEN: Final = (
     "a session goes on after another task of this handler has used its rows or tables. Joined sessions share their "
     "locks, so an update could be lost. Commit the session before it waits for long, or starts that task"
 )
-_AFTER_ERROR: Final = (
+_USED_AFTER_ERROR: Final = (
     "a statement has failed, and its session went on without a rollback. Postgres discards that session's writes. Put "
     "what may fail inside session.begin_nested()"
 )
-_PASSED: Final = (
+_PASSED_WARNING: Final = (
     "a joined session has written here, and another task of its handler has stopped waiting for its commit. That task "
     "can read the uncommitted rows. Commit the session before it waits for long"
 )
 
 
-class Host(LentConnection):
+class HostConnection(LentConnection):
     """The connection on which the transaction runs. A handler's session parameter uses it between the guests."""
 
-    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **more: Any) -> Any:
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **kwargs: Any) -> Any:
+        """Execute a statement of the session parameter, once no guest is in the way."""
         scope = current_scope()
         if scope is None or scope.host is not self or scope.is_in_statement():
-            return super()._execute_context(dialect, constructor, statement, *args, **more)
-        facts = parsed(str(statement))
-        with scope.as_handler(only_reads=facts.effect is Effect.READ):
-            effect = effect_on(self, facts)
+            return super()._execute_context(dialect, constructor, statement, *args, **kwargs)
+        parsed_sql = parse_statement(str(statement))
+        with scope.host_statement(only_reads=parsed_sql.effect is Effect.READ):
+            effect = effect_with_functions(self, parsed_sql)
             if effect > Effect.READ:
-                _note_change_of_parameter(scope, facts)
-            scope.named_locks.before(facts)
-            result = super()._execute_context(dialect, constructor, statement, *args, **more)
-            scope.named_locks.after(facts)
+                _record_host_change(scope, parsed_sql)
+            scope.named_locks.before_statement(parsed_sql)
+            result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
+            scope.named_locks.after_statement(parsed_sql)
             if effect is Effect.READ:
                 scope.ledger.known_uses += 1
-            _note_stream(scope, result)
+            _record_stream(scope, result)
             return result
 
     async def for_store(self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
-        """See `Caller.run`."""
+        """Run statements of the store, such as a publish, between those of the guests.
+
+        `CallerConnection.run` finds it by name.
+        """
         scope = current_scope()
         if scope is None or scope.host is not self:
             return await work()
 
-        def counted() -> Awaitable[T]:
+        def count_and_run() -> Awaitable[T]:
             scope.watch.use()
             return work()
 
-        return await scope.for_store(counted)
+        return await scope.for_store(count_and_run)
 
 
 class _WatchedConnection:
-    """Stands for a pooled connection, and calls `on_use` when a program reaches for the driver behind it."""
+    """A proxy of a pooled connection, which calls `on_use` when the program accesses the driver behind it."""
 
     __class__ = PoolProxiedConnection  # type: ignore[assignment]  # for `isinstance`
     _on_use: Callable[[], None]
@@ -100,141 +113,172 @@ class _WatchedConnection:
         return getattr(self._pooled, name)
 
 
-class Guest(SharedConnection):
-    """A connection whose transactions are parts of the handler's. `session`: the one that has opened it."""
+class GuestConnection(SharedConnection):
+    """A connection whose transactions are parts of the handler's transaction. `session` is the one that opened it."""
 
     session: Session | None = None
 
-    def __init__(self, scope: Scope, engine: Engine) -> None:
-        scope.admit()
+    def __init__(self, scope: JoinScope, engine: Engine) -> None:
+        scope.check_usable()
         super().__init__(engine, scope.host)
         self.watch = scope.watch
-        self.position = scope.ledger.new_position()
+        self.position = scope.ledger.new_position()  # when it was opened, in the ledger's order
         self._scope = scope
-        self._owner = scope.caller()
-        self._work = Work()
+        self._owner = scope.caller_identity()  # the task or thread that has opened it
+        self._guest_transaction = GuestTransaction()  # the ledger's record of its current transaction
+        # Held during a statement, and from a write or lock until the transaction ends.
         self._reservation: Reservation | None = None
-        self._error: BaseException | None = None  # after which Postgres would refuse all but a rollback
-        self._is_busy = False
-        self._is_of_store = False
-        self._is_beginning = False
+        self._abort_error: BaseException | None = None  # the error after which Postgres would refuse all but a rollback
+        self._is_busy = False  # whether a statement is waiting or running
+        self._runs_store_work = False  # whether `for_store` is running
+        self._is_beginning = False  # whether `_begin_impl` is running, which reads `connection`
         self._pooled = super().connection
         if engine is not scope.host.engine:
             self.check_options(engine.get_execution_options())
         scope.guests.add(self)
 
     def has_written(self) -> bool:
-        """See `Work.has_written`."""
-        return self._work.has_written
+        """Return whether it has writes that are neither committed nor undone."""
+        return self._guest_transaction.has_written
 
-    def note_session(self, session: Session) -> None:
-        """Note a session that uses it. A plugin may bind a further one to the connection of the first."""
+    def record_session(self, session: Session) -> None:
+        """Record a session that uses this connection.
+
+        A plugin may bind a further one to the connection of the first.
+        """
         if self.session is None or not self.session.in_transaction():
             self.session = session
-        self._scope.use_of(session)
-        self._scope.note_use(session)
+        self._scope.session_use(session)
+        self._scope.record_use(session)
 
     def check_options(self, options: Mapping[str, object]) -> None:
         """Refuse a stricter isolation than the transaction has."""
-        wanted = _level_in(options.get("isolation_level"))
-        if wanted not in _STRICTNESS:
+        requested = _normalize_isolation_level(options.get("isolation_level"))
+        if requested not in _ISOLATION_RANKS:
             return
         actual = self.get_isolation_level()
-        if _STRICTNESS.get(actual, 0) < _STRICTNESS[wanted]:
-            why = f"a session asks for {wanted}, but the handler's transaction has begun with {actual}"
-            self._scope.fail(f"{why}. Give the engine of Sessions(..) isolation_level={wanted!r}")
+        if _ISOLATION_RANKS.get(actual, 0) < _ISOLATION_RANKS[requested]:
+            reason = f"a session asks for {requested}, but the handler's transaction has begun with {actual}"
+            self._scope.fail(f"{reason}. Give the engine of Sessions(..) isolation_level={requested!r}")
 
     def get_isolation_level(self) -> IsolationLevel:
-        """Return that of the handler's transaction."""
-        with self._reserved(only_reads=True):
+        """Return the isolation level of the handler's transaction."""
+        with self._reserve_connection(only_reads=True):
             return self._scope.host.get_isolation_level()
 
     def _protects_reads(self) -> bool:
         """Return whether the database would keep another transaction from overwriting what this one has read."""
-        level = _level_in(self.get_execution_options().get("isolation_level") or self.default_isolation_level)
+        level = _normalize_isolation_level(
+            self.get_execution_options().get("isolation_level") or self.default_isolation_level
+        )
         if self.dialect.name == "postgresql":
-            return level in _STRICTNESS
+            return level in _ISOLATION_RANKS
         return level == "SERIALIZABLE" and self.dialect.name != "sqlite"  # sqlite3 begins only at a write
 
     @property
     def connection(self) -> PoolProxiedConnection:
-        """The driver's connection. Plugins compare those of all handlers, which is no use of it."""
+        """The pooled connection. The program gets a proxy that notices when it uses the driver.
+
+        Reading this property alone is no such use, because plugins compare the connections of all handlers.
+        """
         if self._scope.is_in_statement() or self._is_beginning:
             return super().connection
-        return cast(PoolProxiedConnection, self._watched)
+        return cast(PoolProxiedConnection, self._connection_proxy)
 
     @cached_property
-    def _watched(self) -> _WatchedConnection:
-        return _WatchedConnection(self._pooled, self._note_use_of_driver)
+    def _connection_proxy(self) -> _WatchedConnection:
+        return _WatchedConnection(self._pooled, self._record_driver_access)
 
-    def _note_use_of_driver(self) -> None:
-        """The ledger cannot follow what a program sends there, such as ``COPY``."""
+    def _record_driver_access(self) -> None:
+        """Count an access to the driver as a possible write.
+
+        The ledger cannot follow what a program sends there, such as ``COPY``.
+        """
         scope = self._scope
-        scope.admit()
+        scope.check_usable()
         scope.ledger.is_unwatched = True
         if not self.in_transaction():
             if self.closed or self.dialect.driver == "asyncpg":  # its statements would commit by themselves
                 return
             self.begin()
-        scope.ledger.add(self._work, Effect.UNKNOWN)
+        scope.ledger.record_statement(self._guest_transaction, Effect.UNKNOWN)
 
     # -- statements
 
-    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **more: Any) -> Any:
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **kwargs: Any) -> Any:
+        """Execute a statement as a part of the handler's transaction.
+
+        A textual begin or commit never reaches the server.
+        """
         sql = str(statement)
-        facts = parsed(sql)
-        if facts.effect is Effect.UNKNOWN and (neutral := without_commits(sql, scripts=False)) is not sql:
-            if facts.verb in ("commit", "end"):
-                self._keep()
-            return self.exec_driver_sql(neutral)
-        options = args[1]
-        streams = bool(options.get("stream_results") or options.get("yield_per"))
+        parsed_sql = parse_statement(sql)
+        if (
+            parsed_sql.effect is Effect.UNKNOWN
+            and (harmless_sql := without_commits(sql, allows_scripts=False)) is not sql
+        ):
+            if parsed_sql.verb in ("commit", "end"):
+                self._commit_level()
+            return self.exec_driver_sql(harmless_sql)
+        options = args[1]  # the execution options
+        is_streamed = bool(options.get("stream_results") or options.get("yield_per"))
         ledger = self._scope.ledger
-        with self._statement(facts, streams) as position:
+        with self._tracked_statement(parsed_sql, is_streamed) as position:
             ledger.known_uses += 1
-            self._scope.named_locks.before(facts)
+            self._scope.named_locks.before_statement(parsed_sql)
             with self._scope.watch.statement(sql):
-                result = Connection._execute_context(self, dialect, constructor, statement, *args, **more)
-            self._scope.named_locks.after(facts)
-            _note_stream(self._scope, result)
-            note_filters(self.session, statement)
-            if _has_changed_nothing(facts, sql, result):
-                ledger.note_no_write(self._work, position)
+                result = Connection._execute_context(self, dialect, constructor, statement, *args, **kwargs)
+            self._scope.named_locks.after_statement(parsed_sql)
+            _record_stream(self._scope, result)
+            record_filters(self.session, statement)
+            if _has_changed_nothing(parsed_sql, sql, result):
+                ledger.record_no_rows_changed(self._guest_transaction, position)
             return result
 
     async def for_store(self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
-        """See `Caller.run`."""
+        """Run statements of the store, such as a publish, as a part of this guest's transaction.
+
+        `CallerConnection.run` finds this method by name.
+        """
         scope = self._scope
 
-        async def as_own() -> T:
-            before = scope.watch.uses
-            self._is_of_store = True
+        async def run_as_guest() -> T:
+            uses_before = scope.watch.uses
+            self._runs_store_work = True
             try:
                 return await work()
             finally:
-                self._is_of_store = False
+                self._runs_store_work = False
                 if scope.unit._cheap_savepoints:  # memory keeps the messages in the handler's own transaction
-                    scope.ledger.known_uses += scope.watch.uses - before
+                    scope.ledger.known_uses += scope.watch.uses - uses_before
 
-        return await scope.within(self._statement(Statement("", Effect.WRITE if writes else Effect.READ)), as_own)
+        return await scope.await_within(
+            self._tracked_statement(ParsedStatement("", Effect.WRITE if writes else Effect.READ)), run_as_guest
+        )
 
     @contextmanager
-    def _statement(self, facts: Statement, streams: bool = False) -> Generator[int, None, None]:
+    def _tracked_statement(self, parsed_sql: ParsedStatement, is_streamed: bool = False) -> Generator[int, None, None]:
+        """Prepare one statement, and yield its position in the ledger.
+
+        It reserves the connection, takes a savepoint if one is needed, and records the statement's effect and any
+        failure.
+        """
         ledger = self._scope.ledger
-        with self._reserved(only_reads=facts.effect is Effect.READ):
+        with self._reserve_connection(only_reads=parsed_sql.effect is Effect.READ):
             self._refuse_after_error()
             # On SQLite no query writes, and under a test app a savepoint would keep the locks of reads.
-            if facts.effect > Effect.READ or self.dialect.name != "sqlite":
-                ledger.prepare(self._work)
-            effect = effect_on(self, facts)
+            if parsed_sql.effect > Effect.READ or self.dialect.name != "sqlite":
+                ledger.ensure_savepoint(self._guest_transaction)
+            effect = effect_with_functions(self, parsed_sql)
             if effect is Effect.WRITE:
-                self._scope.changed_tables.update(facts.tables)
-            if effect is not facts.effect:
-                self._work.functions |= writers_in(self.dialect, facts)
+                self._scope.changed_tables.update(parsed_sql.tables)
+            if effect is not parsed_sql.effect:
+                self._guest_transaction.writing_functions |= writing_functions(self.dialect, parsed_sql)
             if self._reservation is not None:
-                self._reservation.excludes_readers |= streams
-                self._note_tables(self._reservation, facts, effect)
-            position = ledger.add(self._work, max(effect, Effect.STATE) if streams else effect)
+                self._reservation.excludes_readers |= is_streamed
+                self._record_tables(self._reservation, parsed_sql, effect)
+            position = ledger.record_statement(
+                self._guest_transaction, max(effect, Effect.STATE) if is_streamed else effect
+            )
             earlier_error = self._scope.watch.error
             try:
                 yield position
@@ -242,48 +286,59 @@ class Guest(SharedConnection):
                 if is_conflict(error):  # the snapshot is the handler's, so a new try of the session would fail again
                     ledger.refuse(_CONFLICT, error)
                 elif self._scope.watch.error is not earlier_error or not isinstance(error, Exception):
-                    self._note_failure(error, effect)
+                    self._recover_from_failure(error, effect)
                 raise
             finally:
                 if commits_each_statement(self):
-                    self._end(0)
+                    self._end_level(0)
 
-    def _note_tables(self, reservation: Reservation, facts: Statement, effect: Effect) -> None:
-        """Tell the reservation on what a statement relies, and what it changes."""
+    def _record_tables(self, reservation: Reservation, parsed_sql: ParsedStatement, effect: Effect) -> None:
+        """Record in the reservation which tables a statement relies on and changes.
+
+        Fail the attempt if it is overtaken.
+        """
         if reservation.is_overtaken(only_reads=effect is Effect.READ):
             self._scope.fail(_OVERTAKEN)
         if effect is Effect.READ:
             if self._protects_reads():
-                reservation.tables |= facts.tables
+                reservation.tables |= parsed_sql.tables
                 reservation.excludes_readers = True
             return
-        is_opaque = effect is not facts.effect or effect in (Effect.STATE, Effect.UNKNOWN) or facts.verb == "call"
-        if self._is_of_store or not (facts.tables or is_opaque):
+        has_unknown_tables = (
+            effect is not parsed_sql.effect or effect in (Effect.STATE, Effect.UNKNOWN) or parsed_sql.verb == "call"
+        )
+        if self._runs_store_work or not (parsed_sql.tables or has_unknown_tables):
             return
-        tables = facts.tables | {EVERYTHING} if is_opaque else facts.tables
+        tables = parsed_sql.tables | {ALL_TABLES} if has_unknown_tables else parsed_sql.tables
         reservation.tables |= tables
         reservation.is_exclusive = True
-        reservation.note_change(tables)
+        reservation.record_change(tables)
 
-    def _note_failure(self, error: BaseException, effect: Effect) -> None:
-        """Postgres has aborted the transaction. It is made usable at once, because others may run before this guest
-        rolls back."""
+    def _recover_from_failure(self, error: BaseException, effect: Effect) -> None:
+        """Roll back to the guest's savepoint, if a failed statement has aborted the transaction on Postgres.
+
+        That happens at once, because other guests may run before this one rolls back.
+        """
         if effect < Effect.UNKNOWN:
             forget_functions(self.dialect)
         has_reached_server = isinstance(error, DBAPIError) or not isinstance(error, Exception)
-        if self.dialect.name != "postgresql" or not has_reached_server or self._error is not None:
+        if self.dialect.name != "postgresql" or not has_reached_server or self._abort_error is not None:
             return
-        self._error = error
-        self._scope.ledger.add(self._work, Effect.UNKNOWN)
+        self._abort_error = error
+        self._scope.ledger.record_statement(self._guest_transaction, Effect.UNKNOWN)
         if not self._scope.is_left_behind():
-            self._scope.ledger.undo(self._work, len(self._work.levels) - 1)
+            self._scope.ledger.undo(self._guest_transaction, len(self._guest_transaction.levels) - 1)
 
     def _refuse_after_error(self) -> None:
-        if self._error is not None:
-            self._scope.fail(_AFTER_ERROR, self._error)
+        if self._abort_error is not None:
+            self._scope.fail(_USED_AFTER_ERROR, self._abort_error)
 
     @contextmanager
-    def _reserved(self, only_reads: bool) -> Generator[None, None, None]:
+    def _reserve_connection(self, only_reads: bool) -> Generator[None, None, None]:
+        """Hold a reservation and the connection for one statement.
+
+        The reservation lasts beyond it if the transaction has done more than read, or relies on what it has read.
+        """
         scope = self._scope
         was_busy = self._is_busy
         self._is_busy = True
@@ -291,26 +346,26 @@ class Guest(SharedConnection):
             if self._reservation is None and not scope.is_in_statement():
                 self._reservation = scope.reserve(only_reads, self._owner)
                 self._reservation.on_pass = self._warn_if_written
-            with scope.alone():
-                scope.before_statement()
+            with scope.lock_connection():
+                scope.check_before_statement()
                 yield
         finally:
             self._is_busy = was_busy
             relies_on_reads = self._reservation is not None and bool(self._reservation.tables)
-            if self._work.strongest is Effect.READ and not relies_on_reads and not was_busy:
+            if self._guest_transaction.strongest_effect is Effect.READ and not relies_on_reads and not was_busy:
                 self._end_reservation()
 
     def _warn_if_written(self) -> None:
-        work = self._work
-        if work.has_written:
-            warn_once(work.place or "a handler", _PASSED)
+        transaction = self._guest_transaction
+        if transaction.has_written:
+            warn_once(transaction.place or "a handler", _PASSED_WARNING)
 
     def _end_reservation(self) -> None:
         if self._reservation is not None:
             self._reservation.end()
             self._reservation = None
 
-    # -- transactions
+    # -- transactions: SQLAlchemy's private methods, which here send nothing but the ledger's statements
 
     def _begin_impl(self, transaction: RootTransaction) -> None:
         self._is_beginning = True
@@ -320,48 +375,55 @@ class Guest(SharedConnection):
             self._is_beginning = False
 
     def _commit_impl(self) -> None:
-        self._keep()
+        self._commit_level()
         if self.session is not None and not self.session.is_active:  # the session commits, not just its connection
-            self._scope.use_of(self.session).note_commit(self.session)
-            self._scope.tell_listeners_later(self.session)
+            self._scope.session_use(self.session).record_commit(self.session)
+            self._scope.delay_commit_listeners(self.session)
 
     def _rollback_impl(self) -> None:
-        self._undo(0)
+        self._roll_back_level(0)
 
     def _savepoint_impl(self, name: str | None = None) -> str:
+        """Add a nesting level. Its depth serves as the name of the savepoint."""
         self._refuse_after_error()
-        return str(self._work.begin_nested())
+        return str(self._guest_transaction.begin_nested())
 
     def _release_savepoint_impl(self, name: str) -> None:
-        self._keep(int(name))
+        self._commit_level(int(name))
 
     def _rollback_to_savepoint_impl(self, name: str) -> None:
-        self._undo(int(name))
+        self._roll_back_level(int(name))
 
-    def _keep(self, depth: int = 0) -> None:
+    def _commit_level(self, depth: int = 0) -> None:
+        """Commit the nesting level at `depth`, where 0 is the whole transaction. Its writes simply stay."""
         try:
-            self._scope.admit()
+            self._scope.check_usable()
             self._refuse_after_error()
         except BrokerRefused:
             self._end_reservation()  # SQLAlchemy does not roll back after a failed commit
             raise
-        self._end(depth)
+        self._end_level(depth)
 
-    def _undo(self, depth: int) -> None:
+    def _roll_back_level(self, depth: int) -> None:
+        """Roll back the nesting level at `depth`, where 0 is the whole transaction.
+
+        Fail the attempt if that is unsafe.
+        """
         scope = self._scope
-        if depth >= len(self._work.levels):
+        if depth >= len(self._guest_transaction.levels):
             scope.fail("a session rolls back to a savepoint that a commit has ended")
         if (
             self._reservation is not None
             and self._reservation.was_passed
-            and self._work.levels[depth].first_write is not None
+            and self._guest_transaction.levels[depth].first_write_position is not None
         ):
-            scope.ledger.refuse(_OVERTAKEN, work=self._work)  # the other task may have relied on its rows
+            # The other task may have relied on its rows.
+            scope.ledger.refuse(_OVERTAKEN, transaction=self._guest_transaction)
         try:
             if not scope.is_left_behind():
-                with scope.alone():
+                with scope.lock_connection():
                     if not scope.is_left_behind():  # the handler may have ended during the wait
-                        scope.ledger.undo(self._work, depth)
+                        scope.ledger.undo(self._guest_transaction, depth)
         except BaseException as error:
             scope.ledger.refuse("the rollback of a session was cancelled", error)
             raise
@@ -369,20 +431,21 @@ class Guest(SharedConnection):
             if scope.is_left_behind():  # its writes are still there, so the ledger must keep it open
                 self._end_reservation()
             else:
-                self._end(depth)
+                self._end_level(depth)
 
-    def _end(self, depth: int) -> None:
-        self._error = None
-        self._scope.ledger.end(self._work, depth)
+    def _end_level(self, depth: int) -> None:
+        """Leave the nesting level at `depth`. At 0, start a new record, and give up the reservation."""
+        self._abort_error = None
+        self._scope.ledger.end_levels(self._guest_transaction, depth)
         if depth == 0:
-            self._work = Work()
+            self._guest_transaction = GuestTransaction()
             if (
                 self._reservation is None or NAMED_LOCKS not in self._reservation.tables
-            ):  # those can outlast a transaction
+            ):  # named locks can outlast a transaction
                 self._end_reservation()
 
     def close(self) -> None:
-        """See `SharedConnection.close`."""
+        """Roll back, leave the scope, and give up the reservation."""
         try:
             super().close()
         finally:
@@ -390,51 +453,66 @@ class Guest(SharedConnection):
             self._end_reservation()
 
     def dismiss(self, failed: bool) -> None:
-        """See `Scope.dismiss`."""
+        """Make the session let go of this connection, and give up the reservation. See `JoinScope.dismiss_guests`.
+
+        After a failure, the session is rolled back.
+        """
         transaction = None if self.session is None else self.session.get_transaction()
         if self.session is not None and transaction is not None and not self._is_busy:
             with suppress(InvalidRequestError):  # a task that was left behind is using it
                 if failed:
                     self.session.rollback()
                 elif not self.session.in_nested_transaction():
-                    self._leave_session(self.session, transaction)
+                    self._close_session_transaction(self.session, transaction)
         self._end_reservation()
 
-    def _leave_session(self, session: Session, transaction: SessionTransaction) -> None:
-        """Until the scope is over, a provider may yet commit the session's unflushed changes."""
+    def _close_session_transaction(self, session: Session, transaction: SessionTransaction) -> None:
+        """Close the session's transaction after a success, but leave its unflushed changes ready for a commit.
+
+        Until the scope is over, a provider may yet commit them.
+        """
         if self._scope.is_over:
             transaction.close()
             return
         if transaction.origin is SessionTransactionOrigin.BEGIN:
             return  # a `with` block would skip the commit of a closed transaction
         has_unflushed = has_changes(session)
-        if has_unflushed or self._work.strongest is Effect.LOCK:
-            self._end(0)  # keeps the locks and settings for that commit
+        if has_unflushed or self._guest_transaction.strongest_effect is Effect.LOCK:
+            self._end_level(0)  # keeps the locks and settings for that commit
         transaction.close()
         if has_unflushed:
             autobegin(session)
 
 
-def _note_change_of_parameter(scope: Scope, facts: Statement) -> None:
-    """The session parameter ends only with the handler, so it cannot keep others waiting. They can overtake it."""
+def _record_host_change(scope: JoinScope, parsed_sql: ParsedStatement) -> None:
+    """Record a write or lock of the handler's session parameter. Fail the attempt if it is overtaken.
+
+    That session ends only with the handler, so it cannot keep others waiting. They can overtake it.
+    """
     reservation = scope.root_reservation
-    reservation.owner = scope.caller()
+    reservation.owner = scope.caller_identity()
     if reservation.is_overtaken(only_reads=False):
         scope.fail(_OVERTAKEN)
-    if facts.effect is Effect.LOCK:
-        reservation.tables |= facts.tables
-    reservation.note_change(facts.tables)
+    if parsed_sql.effect is Effect.LOCK:
+        reservation.tables |= parsed_sql.tables
+    reservation.record_change(parsed_sql.tables)
 
 
-def _level_in(option: object) -> str:
+def _normalize_isolation_level(option: object) -> str:
     return str(option).upper().replace("_", " ")
 
 
-def _has_changed_nothing(facts: Statement, sql: str, result: CursorResult[Any]) -> bool:
-    """An update under a condition is a common way to check a balance."""
-    return facts.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0
+def _has_changed_nothing(parsed_sql: ParsedStatement, sql: str, result: CursorResult[Any]) -> bool:
+    """Return whether an update or delete has matched no row.
+
+    An update under a condition is a common way to check a balance.
+    """
+    return (
+        parsed_sql.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0
+    )
 
 
-def _note_stream(scope: Scope, result: CursorResult[Any]) -> None:
+def _record_stream(scope: JoinScope, result: CursorResult[Any]) -> None:
+    """Record a streamed result on MySQL, where it occupies the connection until it is read."""
     if scope.host.dialect.name in ("mysql", "mariadb") and has_unread_rows(result):
         scope.is_streaming = partial(has_unread_rows, result)

@@ -1,7 +1,7 @@
-"""Keeps the filters of the relationships that `stale` loads again.
+"""Keeps the filters of the relationships that `stale_objects` reloads after a failed attempt.
 
 A refresh forgets the criteria and the order that a relationship was loaded with. So the relationship gets those of its
-earlier members that the database still has. Only members that the attempt has deleted may return.
+earlier *members* (the objects in it) that the database still has. Only members that the attempt has deleted may return.
 
 A collection is refreshed, and then filtered. A relationship to one object is set without a query where possible,
 because its refresh would take any of the rows among which the filter has chosen.
@@ -23,13 +23,14 @@ from streamfw.brokerkit.private import sqlalchemy as private
 IdentityKey = tuple[type, tuple[object, ...], object]
 _Relationship = RelationshipProperty[object]
 
-_filtered: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDictionary()
+# The relationships that each session has ever loaded with a filter.
+_filtered_by_session: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDictionary()
 
 
-def note_filters(session: Session | None, statement: object) -> None:
-    """Note the relationships whose members a query has chosen. A later attempt may use them without that query."""
+def record_filters(session: Session | None, statement: object) -> None:
+    """Record the relationships whose members a query has chosen. A later attempt may use them without that query."""
     if session is not None and (relationships := private.filtered_by_statement(statement)):
-        _filtered.setdefault(session, set()).update(relationships)
+        _filtered_by_session.setdefault(session, set()).update(relationships)
 
 
 class KeptMembers:
@@ -42,60 +43,74 @@ class KeptMembers:
         self, state: InstanceState[object], names: set[str], changed_tables: set[str], deleted_keys: set[IdentityKey]
     ) -> None:
         self._deleted_keys = deleted_keys
+        # The earlier members of the relationships that are refreshed, and then filtered.
         self._to_filter: dict[_Relationship, list[object]] = {}
+        # The earlier members of the relationships that are set without a query.
         self._to_set: dict[_Relationship, list[object]] = {}
         filtered = _filtered_relationships(state)
         for relationship in relationships_with_members(state, names):
             is_filtered = relationship in filtered
             if is_filtered or _tables_of_members(relationship).isdisjoint(changed_tables):
-                self._keep(state, relationship, is_filtered)
+                self._save_members(state, relationship, is_filtered)
 
-    def _keep(self, state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> None:
+    def _save_members(self, state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> None:
+        """Save the members of a relationship, for filtering or for setting.
+
+        Save nothing if a refresh is sure to be right.
+        """
         members = members_of(state, relationship)
         if _refresh_finds_nothing(state, relationship, is_filtered):
             self._to_set[relationship] = members
         elif relationship.uselist or self._may_get_deleted_member(relationship, members):
             self._to_filter[relationship] = members
-        elif not _follows_from_key(state, relationship, is_filtered):
+        elif not _is_determined_by_key(state, relationship, is_filtered):
             self._to_set[relationship] = members
 
     def before_refresh(self, instance: object) -> set[str]:
         """Set the relationships that no refresh may load, not even that of a parent. Return their names."""
-        for relationship, before in self._to_set.items():
-            _set_members(instance, relationship, before)
+        for relationship, earlier_members in self._to_set.items():
+            _set_members(instance, relationship, earlier_members)
         return {relationship.key for relationship in self._to_set}
 
-    def after_refresh(self, session: Session, instance: object, gone: set[InstanceState[object]]) -> None:
-        """Apply the filters again. `gone` has the objects whose rows the refresh has not found."""
-        for relationship, before in self._to_filter.items():
+    def after_refresh(self, session: Session, instance: object, missing_rows: set[InstanceState[object]]) -> None:
+        """Apply the filters again. `missing_rows` has the objects whose rows the refresh has not found."""
+        for relationship, earlier_members in self._to_filter.items():
             if relationship.key not in vars(instance):
                 continue
-            stored = members_of(instance_state(instance), relationship)
-            remaining = self._remaining(stored, before)
-            has_taken_another_row = not relationship.uselist and before and stored and not remaining
+            refreshed_members = members_of(instance_state(instance), relationship)
+            remaining = self._remaining_members(refreshed_members, earlier_members)
+            has_taken_another_row = not relationship.uselist and earlier_members and refreshed_members and not remaining
             if has_taken_another_row:
                 session.expire(instance, [relationship.key])  # only the retry's query can find the deleted one
             else:
                 _set_members(instance, relationship, remaining)
-        for relationship, before in self._to_set.items():
-            existing = [one for one in before if instance_state(one).persistent and instance_state(one) not in gone]
+        for relationship, earlier_members in self._to_set.items():
+            existing = [
+                member
+                for member in earlier_members
+                if instance_state(member).persistent and instance_state(member) not in missing_rows
+            ]
             _set_members(instance, relationship, existing)
 
     def _may_get_deleted_member(self, relationship: _Relationship, members: list[object]) -> bool:
+        """Return whether an empty relationship to one object may get back a member that the attempt has deleted."""
         if relationship.direction is RelationshipDirection.MANYTOONE:
             return False  # its foreign key decides
-        if any(instance_state(one).persistent for one in members):
+        if any(instance_state(member).persistent for member in members):
             return False
         return any(issubclass(relationship.mapper.class_, key[0]) for key in self._deleted_keys)
 
-    def _remaining(self, stored: list[object], before: list[object]) -> list[object]:
-        """Only the database knows the places of the members that return."""
-        present = {instance_state(one).key: one for one in stored}
-        keys = [instance_state(one).key for one in before]
-        if not self._deleted_keys.isdisjoint(present):
+    def _remaining_members(self, refreshed: list[object], earlier_members: list[object]) -> list[object]:
+        """Return the refreshed members that were there before, or that the attempt has deleted.
+
+        They keep their earlier order, unless a deleted member returns, because only the database knows its position.
+        """
+        refreshed_by_key = {instance_state(member).key: member for member in refreshed}
+        keys = [instance_state(member).key for member in earlier_members]
+        if not self._deleted_keys.isdisjoint(refreshed_by_key):
             allowed = self._deleted_keys.union(keys)
-            keys = [key for key in present if key in allowed]
-        return [present[key] for key in keys if key in present]
+            keys = [key for key in refreshed_by_key if key in allowed]
+        return [refreshed_by_key[key] for key in keys if key in refreshed_by_key]
 
 
 def needs_its_query(state: InstanceState[object], relationship: _Relationship) -> bool:
@@ -106,22 +121,25 @@ def needs_its_query(state: InstanceState[object], relationship: _Relationship) -
 def _filtered_relationships(state: InstanceState[object]) -> set[object]:
     filtered = private.filtered_by_options(state)
     if state.session is not None:
-        filtered.update(_filtered.get(state.session, ()))
+        filtered.update(_filtered_by_session.get(state.session, ()))
     return filtered
 
 
 def relationships_with_members(state: InstanceState[object], names: set[str]) -> list[_Relationship]:
     """Return the relationships among `names` that hold their members in memory."""
-    named = (one for one in state.mapper.relationships if one.key in names)
-    return [one for one in named if one.lazy not in ("dynamic", "write_only")]
+    named = (relationship for relationship in state.mapper.relationships if relationship.key in names)
+    return [relationship for relationship in named if relationship.lazy not in ("dynamic", "write_only")]
 
 
 def _tables_of_members(relationship: _Relationship) -> set[str]:
-    """The members may come from an alias, a subquery or a join, and through a table of links."""
+    """Return the tables from which a relationship's members are loaded.
+
+    The members may come from an alias, a subquery or a join, and through a table of links.
+    """
     sources = [relationship.entity.selectable, *(column.table for column in relationship.remote_side)]
-    parts = (part for source in sources for part in visitors.iterate(source))
-    tables = (getattr(part, "table", part) for part in parts)  # a subquery that is text has only columns
-    return {one.name.lower() for one in tables if isinstance(one, TableClause)}
+    elements = (element for source in sources for element in visitors.iterate(source))
+    tables = (getattr(element, "table", element) for element in elements)  # a subquery that is text has only columns
+    return {table.name.lower() for table in tables if isinstance(table, TableClause)}
 
 
 def _never_loads(relationship: _Relationship) -> bool:
@@ -134,18 +152,27 @@ def _refresh_finds_nothing(state: InstanceState[object], relationship: _Relation
     return is_filtered and private.has_noload_option(state)
 
 
-def _follows_from_key(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
-    """A filter has no choice if the key is null, or if a many-to-one has found its only object."""
+def _is_determined_by_key(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
+    """Return whether the foreign key alone decides the value of a relationship to one object.
+
+    A filter has no choice if the key is null, or if a many-to-one has found its only object.
+    """
     if relationship.direction is RelationshipDirection.MANYTOONE and state.dict[relationship.key] is not None:
         return not is_filtered or _has_unique_target(relationship)
-    names = (one.key for one in state.mapper.column_attrs if not relationship.local_columns.isdisjoint(one.columns))
-    return any(name in state.dict and state.dict[name] is None for name in names)
+    key_attributes = (
+        attribute.key
+        for attribute in state.mapper.column_attrs
+        if not relationship.local_columns.isdisjoint(attribute.columns)
+    )
+    return any(name in state.dict and state.dict[name] is None for name in key_attributes)
 
 
 def _has_unique_target(relationship: _Relationship) -> bool:
     columns = relationship.remote_side
-    primary_keys = (set(one.table.primary_key) for one in columns)
-    return any(getattr(one, "unique", False) for one in columns) or any(key and key <= columns for key in primary_keys)
+    primary_keys = (set(column.table.primary_key) for column in columns)
+    return any(getattr(column, "unique", False) for column in columns) or any(
+        key and key <= columns for key in primary_keys
+    )
 
 
 def members_of(state: InstanceState[object], relationship: _Relationship) -> list[object]:

@@ -1,4 +1,9 @@
-"""The hooks into SQLAlchemy that hand out guests, and that follow their sessions."""
+"""Patches SQLAlchemy so that sessions inside a handler join its transaction, for ``Sessions(join=True)``.
+
+A *scope* is one message or batch in its transaction. Inside it, ``engine.connect()`` returns a *guest*, which shares
+the connection of that transaction, the *host*. The listeners here tell the scope what each session does, so that the
+session can be corrected after a rollback.
+"""
 
 from __future__ import annotations
 
@@ -13,107 +18,115 @@ from streamfw.brokerkit.private.sqlalchemy import (
 )
 from streamfw.orm.escapes import warn_in_handler
 
-from .connections import Guest, Host
-from .scope import Scope, current_scope
+from .connections import GuestConnection, HostConnection
+from .scope import JoinScope, current_scope
 from .stale import SessionUse
 from .unflushed import has_changes
 
 
 @cache
-def admit_guests() -> None:
-    """Let ``connect()`` return a guest inside a scope. The class is changed, because nothing lists the engines that
-    ``execution_options()`` has derived from the host's."""
+def install_hooks() -> None:
+    """Let ``connect()`` return a guest inside a scope.
+
+    The class `Engine` itself is changed, because nothing lists the engines that ``execution_options()`` has derived
+    from the host's.
+    """
     connect = Engine.connect
     raw_connection = Engine.raw_connection
 
     @wraps(connect)
     def connect_or_join(engine: Engine) -> Connection:
-        scope = _scope_of(engine)
-        return connect.__get__(engine)() if scope is None else Guest(scope, engine)
+        scope = _scope_of_engine(engine)
+        return connect.__get__(engine)() if scope is None else GuestConnection(scope, engine)
 
     @wraps(raw_connection)
     def warn_and_connect(engine: Engine) -> PoolProxiedConnection:
-        if _scope_of(engine) is not None:
+        if _scope_of_engine(engine) is not None:
             warn_in_handler("a call of engine.raw_connection()", "use engine.connect()")
         return raw_connection(engine)
 
     setattr(Engine, "connect", connect_or_join)  # noqa: B010 - type checkers refuse the assignment
     setattr(Engine, "raw_connection", warn_and_connect)  # noqa: B010
-    event.listen(Session, "after_transaction_create", _note_transaction)
-    event.listen(Session, "before_attach", _note_attach, raw=True)
-    event.listen(Session, "before_flush", _note_coming_flush)
-    event.listen(Session, "after_begin", _note_session)
-    event.listen(Session, "after_flush", _note_flush)
-    event.listen(Mapper, "refresh", _note_bulk_update, raw=True)
+    event.listen(Session, "after_transaction_create", _on_transaction_create)
+    event.listen(Session, "before_attach", _on_attach, raw=True)
+    event.listen(Session, "before_flush", _before_flush)
+    event.listen(Session, "after_begin", _on_begin)
+    event.listen(Session, "after_flush", _after_flush)
+    event.listen(Mapper, "refresh", _on_refresh, raw=True)
     event.listen(Session, "before_commit", _delay_listeners_of_empty_commit)
 
 
-def _scope_of(engine: Engine) -> Scope | None:
+def _scope_of_engine(engine: Engine) -> JoinScope | None:
+    """Return the caller's scope, if its transaction runs on this engine or on one that is derived from the same."""
     scope = current_scope()
     if scope is None or scope.host.dialect is not engine.dialect:  # derived engines share their dialect
         return None
     return scope
 
 
-def _scope_of_session(session: Session) -> Scope | None:
-    """Return the caller's scope, unless the session is the handler's parameter. Its loan ends that one."""
+def _scope_of_session(session: Session) -> JoinScope | None:
+    """Return the caller's scope, unless the session is the handler's parameter. The loan manages that session."""
     is_parameter = "get_bind" in vars(session)  # see `SessionLoan.call`
     return None if is_parameter else current_scope()
 
 
-def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
-    """A session begins its transaction with its first change, long before it takes a connection."""
+def _on_transaction_create(session: Session, transaction: SessionTransaction) -> None:
+    """Record that the scope uses a session, which begins with its first change, long before it takes a connection."""
     scope = _scope_of_session(session)
     if scope is None:
         return
     if transaction.parent is None:
-        scope.note_use(session)
-    if not isinstance(scope.host, Host):
+        scope.record_use(session)
+    if not isinstance(scope.host, HostConnection):
         # A test may have bound the maker to its connection. As a guest there, a session behaves as in production.
         connect_through_engine(transaction, scope.host)
 
 
-def _note_attach(session: Session, state: InstanceState[object]) -> None:
+def _on_attach(session: Session, state: InstanceState[object]) -> None:
     if (scope := _scope_of_session(session)) is not None:
-        scope.note_use(session).note_attach(state)
+        scope.record_use(session).record_attach(state)
 
 
-def _note_coming_flush(session: Session, *_: object) -> None:
+def _before_flush(session: Session, *_: object) -> None:
     if (scope := _scope_of_session(session)) is not None:
-        scope.note_use(session)
+        scope.record_use(session)
 
 
-def _note_session(session: Session, _: SessionTransaction, connection: Connection) -> None:
-    if isinstance(connection, Guest):
-        connection.note_session(session)
+def _on_begin(session: Session, _: SessionTransaction, connection: Connection) -> None:
+    if isinstance(connection, GuestConnection):
+        connection.record_session(session)
 
 
-def _use_without_expiry(session: Session | None) -> SessionUse | None:
+def _record_of_non_expiring_session(session: Session | None) -> SessionUse | None:
     """Return the record of a joined session whose objects keep their values after a commit."""
     scope = current_scope()
     if scope is None or session is None or session.expire_on_commit:
         return None
-    if not any(isinstance(guest, Guest) and guest.session is session for guest in list(scope.guests)):
+    if not any(isinstance(guest, GuestConnection) and guest.session is session for guest in list(scope.guests)):
         return None
-    return scope.use_of(session)
+    return scope.session_use(session)
 
 
-def _note_flush(session: Session, _: object) -> None:
-    if use := _use_without_expiry(session):
-        use.note_flush(session)
+def _after_flush(session: Session, _: object) -> None:
+    if use := _record_of_non_expiring_session(session):
+        use.record_flush(session)
 
 
-def _note_bulk_update(state: InstanceState[object], query: object, names: set[str] | None) -> None:
+def _on_refresh(state: InstanceState[object], query: object, names: set[str] | None) -> None:
+    """Record the attributes that an ``update()`` statement has set on a loaded object."""
     if query is not None or names is None:  # the values come from the database
         return
-    if use := _use_without_expiry(state.session):
-        use.note_bulk_update(state, names)
+    if use := _record_of_non_expiring_session(state.session):
+        use.record_bulk_update(state, names)
 
 
 def _delay_listeners_of_empty_commit(session: Session) -> None:
-    """No guest sees a commit without statements. Its listeners would find the events of the earlier commits."""
+    """Delay the listeners of a commit without statements, if those of an earlier commit are delayed.
+
+    No guest sees such a commit. Its listeners would find the events of the earlier commits.
+    """
     scope = current_scope()
-    if scope is None or not scope.listeners.are_waiting(session) or scope.is_left_behind():
+    if scope is None or not scope.listeners.has_withheld(session) or scope.is_left_behind():
         return
     if not has_connection(session) and not has_changes(session) and not session.in_nested_transaction():
-        scope.tell_listeners_later(session)
+        scope.delay_commit_listeners(session)

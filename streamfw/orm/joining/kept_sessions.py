@@ -24,27 +24,32 @@ _NOT_CLOSED: Final = (
 )
 
 # Closing a session replaces its identity map. So the map of a failed attempt tells whether the session is still open.
-_maps_of_failures: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] = WeakKeyDictionary()
+_identity_maps_at_failure: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] = WeakKeyDictionary()
 # The scope that has used each session last.
 _latest_users: Final[WeakKeyDictionary[Session, ref[KeptSessions]]] = WeakKeyDictionary()
 
 
 class KeptSessions:
-    """The sessions of one scope, also those without a connection. `where` names the subscriber."""
+    """The sessions that one message or batch (a *scope*) has used, also those without a connection.
 
-    def __init__(self, dialect: Dialect, where: str, new_position: Callable[[], int]) -> None:
+    `subscriber` is named in warnings. `new_position` returns rising numbers, which order the calls of a handler and the
+    uses of its sessions.
+    """
+
+    def __init__(self, dialect: Dialect, subscriber: str, new_position: Callable[[], int]) -> None:
         self._dialect = dialect
-        self._where = where
+        self._subscriber = subscriber
         self._new_position = new_position
-        self._changes: WeakKeyDictionary[Session, list[UnflushedChanges]] = WeakKeyDictionary()
-        self._maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()  # as of their last use here
+        self._changes: WeakKeyDictionary[Session, list[UnflushedChanges]] = WeakKeyDictionary()  # one record per call
+        # As of their last use here.
+        self._identity_maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()
         self._with_earlier_changes: WeakSet[Session] = WeakSet()  # those that came with changes of other messages
 
-    def note_use(self, session: Session, call: int) -> UnflushedChanges:
+    def record_use(self, session: Session, call: int) -> UnflushedChanges:
         """Return the record of what `call` changes in the session."""
         if session not in self._changes:
-            self._note_first_use(session)
-        self._maps[session] = ref(session.identity_map)
+            self._take_over(session)
+        self._identity_maps[session] = ref(session.identity_map)
         _latest_users[session] = ref(self)
 
         changes = self._changes.setdefault(session, [])
@@ -52,28 +57,32 @@ class KeptSessions:
             changes.append(UnflushedChanges(session, self._dialect, call, self._new_position()))
         return changes[-1]
 
-    def _note_first_use(self, session: Session) -> None:
+    def _take_over(self, session: Session) -> None:
+        """Take a session from the scope that has used it last, and warn if it is still open after a failure there."""
         if session in _latest_users and (previous := _latest_users[session]()) is not None:
             previous._hand_over(session)
-        failed_map = _maps_of_failures.pop(session, None)
+        failed_map = _identity_maps_at_failure.pop(session, None)
         if failed_map is not None and failed_map() is session.identity_map:
-            warn_once(self._where, _NOT_CLOSED)
+            warn_once(self._subscriber, _NOT_CLOSED)
         if has_changes(session):
             self._with_earlier_changes.add(session)
 
     def _hand_over(self, session: Session) -> None:
-        """A thread can take its session to its next message while middleware or a rollback still delays the discard."""
+        """Expunge the objects that failed calls have added, before another scope uses the session.
+
+        A thread can take its session to its next message while middleware or a rollback still delays the discard.
+        """
         for changes in list(self._changes[session]):
-            if changes.has_failed and changes.has_any_of_ours(session):
-                self.note_failure(session)
+            if changes.has_failed and changes.has_joined_changes(session):
+                self.record_failure(session)
                 changes.expunge_new_objects(session)
 
     def _sessions(self) -> list[Session]:
         references = self._changes.keyrefs()  # a copy, because a thread may still add one
         return [session for reference in references if (session := reference()) is not None]
 
-    def note_end(self, failed: bool, since: int = 0) -> None:
-        """Note how the calls from the position `since` on have ended. Middleware may yet catch their error."""
+    def record_end(self, failed: bool, since: int = 0) -> None:
+        """Record how the calls from the position `since` on have ended. Middleware may yet catch their error."""
         for session in self._sessions():
             for changes in self._changes[session]:
                 if changes.position >= since:
@@ -87,9 +96,13 @@ class KeptSessions:
                 self._discard(session, changes.pop())
 
     def _discard(self, session: Session, changes: UnflushedChanges) -> None:
-        if not changes.has_any_of_ours(session):
+        """Discard one call's changes.
+
+        Stored objects are reverted only if no other scope or transaction has the session.
+        """
+        if not changes.has_joined_changes(session):
             return
-        self.note_failure(session)
+        self.record_failure(session)
         # After `_hand_over`, only the new objects are known to be this call's.
         is_unshared = _latest_users[session]() is self and not private.has_connection(session)
         changes.expunge_new_objects(session)
@@ -97,8 +110,8 @@ class KeptSessions:
             changes.revert_stored_objects(session)
             end_empty_transaction(session)
 
-    def note_failure(self, session: Session) -> None:
-        """Note that the session outlives a failed attempt, if it has objects, or may have lost earlier changes."""
+    def record_failure(self, session: Session) -> None:
+        """Record that the session outlives a failed attempt, if it has objects, or may have lost earlier changes."""
         has_objects = bool(session.identity_map) or has_changes(session)
-        if session in self._maps and (has_objects or session in self._with_earlier_changes):
-            _maps_of_failures[session] = self._maps[session]
+        if session in self._identity_maps and (has_objects or session in self._with_earlier_changes):
+            _identity_maps_at_failure[session] = self._identity_maps[session]

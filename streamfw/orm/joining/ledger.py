@@ -1,4 +1,4 @@
-"""Keeps the transactions of several guests apart within one real transaction.
+"""Emulates separate transactions for *guests*, the connections of joined sessions, within one real transaction.
 
 Theory of operation
     A guest takes a savepoint before its first statement. Until the guest has written, it takes a new one whenever
@@ -9,7 +9,7 @@ Theory of operation
     use of the transaction is *foreign*, such as a publish. If a rollback would also undo the work of others, it is left
     out. That is harmless if the guest has not written. Otherwise the ledger has a *refusal*, and the attempt fails.
 
-    Positions are values of `StatementWatch.uses`.
+    A *position* orders the events of the transaction. It is a value of the counter `StatementWatch.uses`.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from typing import Final, NamedTuple
 from streamfw.contracts.store.watch import Savepoint, StatementWatch
 from streamfw.errors import BrokerRefused
 from streamfw.orm.effects import Effect
-from streamfw.util.user_code import user_place
+from streamfw.util.user_code import user_code_location
 
-_PREFIX: Final = "streamfw_joined_"
-_MIXED: Final = (
+_SAVEPOINT_PREFIX: Final = "streamfw_joined_"
+_UNDOES_OTHER_WORK: Final = (
     "a session that has written was rolled back, or closed without a commit. That would also undo what the handler has "
     "done since: a publish, a step of after_commit, or the work of another session. End the session before those, or "
     "publish with using=session"
 )
-_UNWATCHED: Final = (
+_UNDOES_DRIVER_STATEMENTS: Final = (
     "a session that has written was rolled back, or closed without a commit. That may also undo statements on the "
     "driver's own connection, which the handler has taken. Send those through a session"
 )
 _LEFT_OPEN: Final = "a session has written, and was still open when its handler ended. Commit it, or roll it back"
-_UNDONE: Final = (
+_WRITES_WERE_UNDONE: Final = (
     "a rollback to a savepoint has undone the writes of a joined session. Use that session's begin_nested()"
 )
 _THROUGH_FUNCTION: Final = (
@@ -43,59 +43,68 @@ _THROUGH_FUNCTION: Final = (
 )
 
 
-class _Mark(NamedTuple):
-    """A savepoint, with the foreign uses and the changes of other guests until then."""
+class _RollbackPoint(NamedTuple):
+    """A savepoint, with the numbers of foreign uses and of other guests' changes when it was taken."""
 
     savepoint: Savepoint
-    foreign: int
-    changes: int
+    foreign_uses: int
+    other_changes: int
 
 
-class _Level:
-    mark: _Mark | None = None
-    first_write: int | None = None
+class _NestingLevel:
+    """A guest's transaction itself, or one ``begin_nested()`` inside it."""
+
+    rollback_point: _RollbackPoint | None = None
+    first_write_position: int | None = None
 
 
-class Work:
-    """One transaction of a guest. It is over when it has no `levels`. `strongest`: of the effects of its statements."""
+class GuestTransaction:
+    """One transaction of a guest. It is over when it has no `levels`."""
 
     def __init__(self) -> None:
-        self.levels = [_Level()]
-        self.strongest = Effect.READ
-        self.changes = 0
-        self.place: str | None = None  # of its first write
-        self.functions: set[str] = set()  # for which its queries count as writes
+        self.levels = [_NestingLevel()]
+        self.strongest_effect = Effect.READ
+        self.change_count = 0  # its statements that do more than read
+        self.place: str | None = None  # the line of the user's program that has made its first write
+        self.writing_functions: set[str] = set()  # the database functions for which its queries count as writes
 
     @property
     def has_written(self) -> bool:
         """Whether it has writes that are neither committed nor undone."""
-        return bool(self.levels) and self.levels[0].first_write is not None
+        return bool(self.levels) and self.levels[0].first_write_position is not None
 
     def begin_nested(self) -> int:
         """Add a level, and return its depth."""
-        self.levels.append(_Level())
+        self.levels.append(_NestingLevel())
         return len(self.levels) - 1
 
 
-class _Entry(NamedTuple):
+class _StatementEntry(NamedTuple):
     position: int
-    work: Work
+    transaction: GuestTransaction
     effect: Effect
 
     def is_needed(self) -> bool:
-        """Locks and settings are needed only until the end of their guest's transaction."""
-        return self.effect >= Effect.UNKNOWN or (self.effect > Effect.READ and bool(self.work.levels))
+        """Return whether the rollback of another guest must not undo this statement.
+
+        Locks and settings are needed only until the end of their guest's transaction.
+        """
+        return self.effect >= Effect.UNKNOWN or (self.effect > Effect.READ and bool(self.transaction.levels))
 
 
 class _Refusal(NamedTuple):
+    """The reason why the attempt must fail."""
+
     position: int
     text: str
     cause: BaseException | None
 
 
-class Ledger:
-    """The work of the guests of one handler. `send` executes a statement that `watch` sees. With `sends_scripts`, it
-    also executes several as one, in one round trip.
+class SavepointLedger:
+    """The statements and savepoints of the guests of one handler.
+
+    `send` executes a statement that `watch` sees. With `sends_scripts`, it also executes several as one, in one round
+    trip.
 
     - `known_uses`: how many uses and steps of `watch` are not foreign.
     - `is_unwatched`: the handler has the driver's connection, whose statements `watch` does not see.
@@ -105,128 +114,148 @@ class Ledger:
         self._watch = watch
         self._sends_scripts = sends_scripts
         self._execute = send
-        self._entries: list[_Entry] = []
-        self._open: set[Work] = set()
-        self._changes = 0
+        self._entries: list[_StatementEntry] = []  # the guests' statements that are not undone, in order
+        self._open_transactions: set[GuestTransaction] = set()
+        self._change_count = 0  # the statements of all guests that do more than read
+        # How many rollbacks in `watch.undone` are earlier, or the ledger's own.
         self._known_rollbacks = len(watch.undone)
-        self._refusal: _Refusal | None = None
+        self._refusal: _Refusal | None = None  # only the first one is kept
         self.known_uses = 0
         self.is_unwatched = False
 
-    def prepare(self, work: Work) -> None:
-        """Take the savepoint that the next statement of `work` needs, if any."""
-        self._open.add(work)
-        outdated = [level for level in work.levels if level.first_write is None and not self._is_fresh(work, level)]
+    def ensure_savepoint(self, transaction: GuestTransaction) -> None:
+        """Take the savepoint that the next statement of `transaction` needs, if any."""
+        self._open_transactions.add(transaction)
+        outdated = [
+            level
+            for level in transaction.levels
+            if level.first_write_position is None and not self._has_current_savepoint(transaction, level)
+        ]
         if not outdated:
             return
         for level in outdated:
-            level.mark = None
+            level.rollback_point = None
         unused = self._unused_savepoints()
-        sql = f"savepoint {_PREFIX}{len(self._watch.savepoints) - len(unused)}"  # few names, so few prepared statements
+        # Few names, so few prepared statements.
+        sql = f"savepoint {_SAVEPOINT_PREFIX}{len(self._watch.savepoints) - len(unused)}"
         if unused:  # Postgres keeps a lock for each savepoint with writes, and has only some thousands
             release = f"release savepoint {unused[-1].name}"
             if self._sends_scripts:
                 sql = f"{release}; {sql}"
             else:
                 self._send(release)
-        foreign = self._foreign()
+        foreign_uses = self._count_foreign_uses()
         self._send(sql)
         for level in outdated:
-            level.mark = _Mark(self._watch.savepoints[-1], foreign, self._changes - work.changes)
+            level.rollback_point = _RollbackPoint(
+                self._watch.savepoints[-1], foreign_uses, self._change_count - transaction.change_count
+            )
 
-    def add(self, work: Work, effect: Effect) -> int:
-        """Note a statement of `work`, and return its position."""
+    def record_statement(self, transaction: GuestTransaction, effect: Effect) -> int:
+        """Record a statement of `transaction`, and return its position."""
         position = self.new_position()
-        self._open.add(work)
-        self._entries.append(_Entry(position, work, effect))
-        work.strongest = max(work.strongest, effect)
+        self._open_transactions.add(transaction)
+        self._entries.append(_StatementEntry(position, transaction, effect))
+        transaction.strongest_effect = max(transaction.strongest_effect, effect)
         if effect > Effect.READ:
-            work.changes += 1
-            self._changes += 1
-        if effect >= Effect.UNKNOWN and work.place is None:
-            work.place = user_place()
-        for level in work.levels:
-            if effect >= Effect.UNKNOWN and level.first_write is None:
-                level.first_write = position
+            transaction.change_count += 1
+            self._change_count += 1
+        if effect >= Effect.UNKNOWN and transaction.place is None:
+            transaction.place = user_code_location()
+        for level in transaction.levels:
+            if effect >= Effect.UNKNOWN and level.first_write_position is None:
+                level.first_write_position = position
         return position
 
-    def note_no_write(self, work: Work, position: int) -> None:
-        """Let `work` end without a commit, because its statement at `position` has found no rows to change. The entry
-        stays a write, since a trigger may have made one."""
+    def record_no_rows_changed(self, transaction: GuestTransaction, position: int) -> None:
+        """Let `transaction` end without a commit, because its statement at `position` has found no rows to change.
+
+        The entry stays a write, since a trigger may have made one.
+        """
         if self._entries[-1].position != position:
             return  # a listener has run another statement during it
-        for level in work.levels:
-            if level.first_write == position:
-                level.first_write = None
+        for level in transaction.levels:
+            if level.first_write_position == position:
+                level.first_write_position = None
 
-    def end(self, work: Work, depth: int) -> None:
+    def end_levels(self, transaction: GuestTransaction, depth: int) -> None:
         """Leave the levels from `depth` on. Whatever `undo` has not removed stays."""
-        del work.levels[depth:]
-        if not work.levels:
-            self._open.discard(work)
+        del transaction.levels[depth:]
+        if not transaction.levels:
+            self._open_transactions.discard(transaction)
 
-    def undo(self, work: Work, depth: int) -> None:
-        """Undo the statements of one level, or refuse the attempt. This must not hide the error that has caused the
-        rollback, so it raises none."""
-        level = work.levels[depth]
-        mark = level.mark
-        has_written = level.first_write is not None
+    def undo(self, transaction: GuestTransaction, depth: int) -> None:
+        """Roll back the level at `depth`, or make the attempt fail if that would lose the work of others.
+
+        It raises no error, because that would hide the error that has caused the rollback.
+        """
+        level = transaction.levels[depth]
+        point = level.rollback_point
+        has_written = level.first_write_position is not None
         if self._refusal is not None:
             return
-        if mark is None or self._harms_others(work, mark, has_written):
+        if point is None or self._would_undo_other_work(transaction, point, has_written):
             if has_written:
-                self.refuse(_UNWATCHED if self.is_unwatched else _MIXED, self._watch.error, work)
+                self.refuse(
+                    _UNDOES_DRIVER_STATEMENTS if self.is_unwatched else _UNDOES_OTHER_WORK,
+                    self._watch.error,
+                    transaction,
+                )
             return
         try:
-            self._send(f"rollback to savepoint {mark.savepoint.name}")
+            self._send(f"rollback to savepoint {point.savepoint.name}")
         except Exception:  # it is the cause of the refusal now
             return
         self._known_rollbacks += 1
-        if mark.foreign != self._foreign():  # another task has added something during the rollback
-            self.refuse(_MIXED)
-        self.forget(mark.savepoint.uses)
+        if point.foreign_uses != self._count_foreign_uses():  # another task has added something during the rollback
+            self.refuse(_UNDOES_OTHER_WORK)
+        self.forget_statements(point.savepoint.uses)
 
-    def forget(self, position: int) -> None:
+    def forget_statements(self, position: int) -> None:
         """Forget the statements from `position` on, which are undone on purpose."""
         while self._entries and self._entries[-1].position >= position:
             self._entries.pop()
-        for work in self._open:
-            for level in work.levels:
-                if level.first_write is not None and level.first_write >= position:
-                    level.first_write = None
-                    level.mark = None
+        for transaction in self._open_transactions:
+            for level in transaction.levels:
+                if level.first_write_position is not None and level.first_write_position >= position:
+                    level.first_write_position = None
+                    level.rollback_point = None
 
-    def forgive(self, position: int) -> None:
-        """Also forget a refusal, because everything from `position` on is undone."""
-        self.forget(position)
+    def forget_all_since(self, position: int) -> None:
+        """Forget the statements and the refusal from `position` on, because all of that is undone."""
+        self.forget_statements(position)
         if self._refusal is not None and self._refusal.position >= position:
             self._refusal = None
 
-    def refuse(self, why: str, cause: BaseException | None = None, work: Work | None = None) -> BrokerRefused:
+    def refuse(
+        self, reason: str, cause: BaseException | None = None, transaction: GuestTransaction | None = None
+    ) -> BrokerRefused:
         """Let the attempt fail, even if the handler catches every error. Return the attempt's error."""
         if self._refusal is None:
-            place = user_place() if work is None or work.place is None else work.place
-            if work is not None and work.functions:
-                why = _THROUGH_FUNCTION.format(why, ", ".join(f"{name}()" for name in sorted(work.functions)))
-            text = why if place is None else f"{place}: {why}"
+            place = user_code_location() if transaction is None or transaction.place is None else transaction.place
+            if transaction is not None and transaction.writing_functions:
+                reason = _THROUGH_FUNCTION.format(
+                    reason, ", ".join(f"{name}()" for name in sorted(transaction.writing_functions))
+                )
+            text = reason if place is None else f"{place}: {reason}"
             self._refusal = _Refusal(self.new_position(), text, cause)
-        return _failure(self._refusal.text)
+        return _attempt_error(self._refusal.text)
 
     def raise_refusal(self) -> None:
         """Raise `BrokerRefused` after `refuse`."""
         if self._refusal is not None:
-            raise _failure(self._refusal.text) from self._refusal.cause
+            raise _attempt_error(self._refusal.text) from self._refusal.cause
 
     def check_commit(self) -> None:
         """Raise `BrokerRefused` unless the transaction has exactly the writes that its guests have committed."""
-        for work in self._open:
-            if work.has_written:
-                self.refuse(_LEFT_OPEN, work=work)
+        for transaction in self._open_transactions:
+            if transaction.has_written:
+                self.refuse(_LEFT_OPEN, transaction=transaction)
         self.raise_refusal()
         if len(self._watch.undone) > self._known_rollbacks:
             writes = (entry.position for entry in self._entries if entry.effect >= Effect.UNKNOWN)
             if not all(map(self._watch.stands, writes)):
-                raise _failure(_UNDONE)
+                raise _attempt_error(_WRITES_WERE_UNDONE)
 
     def new_position(self) -> int:
         """Return a position that nothing else has."""
@@ -234,30 +263,51 @@ class Ledger:
         self._watch.uses += 1
         return self._watch.uses - 1
 
-    def _foreign(self) -> int:
+    def _count_foreign_uses(self) -> int:
         return self._watch.uses + len(self._watch.steps) - self.known_uses
 
-    def _is_fresh(self, work: Work, level: _Level) -> bool:
-        mark = level.mark
-        return mark is not None and self._is_usable(mark) and mark.changes == self._changes - work.changes
+    def _has_current_savepoint(self, transaction: GuestTransaction, level: _NestingLevel) -> bool:
+        """Return whether the level has a savepoint after which nobody else has changed anything."""
+        point = level.rollback_point
+        return (
+            point is not None
+            and self._is_usable(point)
+            and point.other_changes == self._change_count - transaction.change_count
+        )
 
-    def _is_usable(self, mark: _Mark) -> bool:
-        return mark.foreign == self._foreign() and mark.savepoint in self._watch.savepoints
+    def _is_usable(self, point: _RollbackPoint) -> bool:
+        """Return whether the savepoint still exists, and no foreign use has followed it."""
+        return point.foreign_uses == self._count_foreign_uses() and point.savepoint in self._watch.savepoints
 
-    def _harms_others(self, work: Work, mark: _Mark, has_written: bool) -> bool:
-        """A guest that has only read also spares the reads of others, because a view can hide a write."""
-        if self.is_unwatched or not self._is_usable(mark):
+    def _would_undo_other_work(self, transaction: GuestTransaction, point: _RollbackPoint, has_written: bool) -> bool:
+        """Return whether a rollback to `point` could undo something that is not this transaction's.
+
+        For a guest that has only read, the reads of others count too, because a view can hide a write.
+        """
+        if self.is_unwatched or not self._is_usable(point):
             return True
-        later = takewhile(lambda entry: entry.position >= mark.savepoint.uses, reversed(self._entries))
-        return any(entry.work is not work and (entry.is_needed() or not has_written) for entry in later)
+        later_entries = takewhile(lambda entry: entry.position >= point.savepoint.uses, reversed(self._entries))
+        return any(
+            entry.transaction is not transaction and (entry.is_needed() or not has_written) for entry in later_entries
+        )
 
     def _unused_savepoints(self) -> list[Savepoint]:
-        """Return those that can be released, the newest first."""
-        used = {level.mark.savepoint for work in self._open for level in work.levels if level.mark is not None}
+        """Return the ledger's savepoints that can be released, the newest first."""
+        used = {
+            level.rollback_point.savepoint
+            for transaction in self._open_transactions
+            for level in transaction.levels
+            if level.rollback_point is not None
+        }
         newest_first = reversed(self._watch.savepoints)
-        return list(takewhile(lambda one: one.name.startswith(_PREFIX) and one not in used, newest_first))
+        return list(
+            takewhile(
+                lambda savepoint: savepoint.name.startswith(_SAVEPOINT_PREFIX) and savepoint not in used, newest_first
+            )
+        )
 
     def _send(self, sql: str) -> None:
+        """Execute a statement about a savepoint. If it fails, so does the attempt."""
         earlier_error = self._watch.error
         self.known_uses += 1
         try:
@@ -269,5 +319,5 @@ class Ledger:
             raise
 
 
-def _failure(why: str) -> BrokerRefused:
-    return BrokerRefused(f"nothing of this attempt is stored: {why}")
+def _attempt_error(reason: str) -> BrokerRefused:
+    return BrokerRefused(f"nothing of this attempt is stored: {reason}")

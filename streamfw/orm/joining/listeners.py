@@ -20,39 +20,45 @@ from streamfw.brokerkit.private.sqlalchemy import withhold_commit_listeners
 from streamfw.orm.escapes import warn_once
 from streamfw.util.functions import function_of, name_of
 
-Info: TypeAlias = dict[object, object]
-Loaded: TypeAlias = dict[int, tuple[object, dict[str, object]]]  # by id, because a model need not be hashable
+SessionInfo: TypeAlias = dict[object, object]
+# Each object with its attributes, by id, because a model need not be hashable.
+LoadedValues: TypeAlias = dict[int, tuple[object, dict[str, object]]]
 Listener: TypeAlias = Callable[[Session], object]
 _COLLECTIONS: Final = (list, set, dict)
-_DELAYED: Final = (
+_DELAY_WARNING: Final = (
     "Sessions(join=True) delays this after_commit listener until the message's commit, while all other listeners run "
     "at once. If it must keep their order, as for tracking files, pass delay_listeners=False. If it must wait for the "
     "real commit, as for sending mail, pass delay_listeners=True"
 )
 
 
-class _Entry(NamedTuple):
+class _InfoEntry(NamedTuple):
     """A value of ``session.info`` at the last commit, and the saved info that has its copy."""
 
     original: object
-    saved_in: Info
+    saved_in: SessionInfo
 
 
-class LateListeners:
+class DelayedListeners:
     """The delayed listeners of one transaction's sessions. `delay`: see ``delay_listeners`` of `Sessions`."""
 
     def __init__(self, delay: bool | None) -> None:
         self._delay = delay
-        self._infos: dict[Session, Info] = {}
-        self._entries: dict[Session, dict[object, _Entry]] = {}
-        self._loaded: dict[tuple[Session, int], Loaded] = {}  # by session and call, the latest last
+        # The copy of `session.info` that the latest commit's listeners get.
+        self._saved_infos: dict[Session, SessionInfo] = {}
+        self._entries: dict[Session, dict[object, _InfoEntry]] = {}  # by the keys of `session.info`
+        self._loaded_values: dict[tuple[Session, int], LoadedValues] = {}  # by session and call, the latest last
 
-    def are_waiting(self, session: Session) -> bool:
+    def has_withheld(self, session: Session) -> bool:
         """Return whether an earlier commit of `session` was withheld."""
-        return session in self._infos
+        return session in self._saved_infos
 
     def withhold(self, session: Session, call: int, blocking: bool) -> Callable[[], None] | None:
-        """Keep the running commit of `session` from its listeners. Return what calls them, or None without any."""
+        """Keep the running commit of `session` from calling its listeners.
+
+        Return a function that calls them later, or None if no listener is delayed. `call` identifies the handler's
+        call.
+        """
         if self._delay is False:
             return None
         listeners = withhold_commit_listeners(session)
@@ -60,41 +66,49 @@ class LateListeners:
             return None
         if self._delay is None:
             for listener in listeners:
-                warn_once(_full_name(listener), _DELAYED)
-        loaded = self._loaded.pop((session, call), {})
-        self._loaded[session, call] = loaded
+                warn_once(_full_name(listener), _DELAY_WARNING)
+        loaded = self._loaded_values.pop((session, call), {})
+        self._loaded_values[session, call] = loaded
         for instance in session:
             _, values = loaded.setdefault(id(instance), (instance, {}))
             values.update(instance_dict(instance))
-        return partial(self._tell, session, listeners, self._save_info(session), blocking)
+        return partial(self._call_listeners, session, listeners, self._save_info(session), blocking)
 
     def forget(self, session: Session, call: int) -> None:
-        """Note that the commits of a call are undone. Nothing will restore the info that they have saved.
+        """Drop the objects and the info that the commits of a call have saved, because those commits are undone.
 
         Their objects must be freed now. Otherwise they stay in the session, and collide with rows that get their ids.
         """
-        self._loaded.pop((session, call), None)
-        self._infos.pop(session, None)
+        self._loaded_values.pop((session, call), None)
+        self._saved_infos.pop(session, None)
         self._entries.pop(session, None)
 
-    def _save_info(self, session: Session) -> Info:
-        """Commits share a collection's copy while it only grows. Otherwise a listener would find its events twice."""
-        earlier = self._entries.get(session, {})
-        continued = {name for name, entry in earlier.items() if _is_continued(name, entry, session.info.get(name))}
-        if session not in self._infos or len(continued) < len(earlier):
-            self._infos[session] = {}
-        info = self._infos[session]
+    def _save_info(self, session: Session) -> SessionInfo:
+        """Return a copy of ``session.info`` for the listeners of this commit.
+
+        Commits share a collection's copy while it only grows. Otherwise a listener would find its events twice.
+        """
+        earlier_entries = self._entries.get(session, {})
+        continued_keys = {
+            name
+            for name, entry in earlier_entries.items()
+            if _is_unchanged_or_grown(name, entry, session.info.get(name))
+        }
+        if session not in self._saved_infos or len(continued_keys) < len(earlier_entries):
+            self._saved_infos[session] = {}
+        info = self._saved_infos[session]
 
         entries = self._entries[session] = {}
         for name, value in session.info.items():
             is_collection = isinstance(value, _COLLECTIONS)
-            is_same_collection = is_collection and name in continued and value is earlier[name].original
-            saved_in = earlier[name].saved_in if is_same_collection else info
+            is_same_collection = is_collection and name in continued_keys and value is earlier_entries[name].original
+            saved_in = earlier_entries[name].saved_in if is_same_collection else info
             saved_in[name] = _snapshot(value)
-            entries[name] = _Entry(value, saved_in)
+            entries[name] = _InfoEntry(value, saved_in)
         return info
 
-    def _tell(self, session: Session, listeners: list[Listener], info: Info, blocking: bool) -> None:
+    def _call_listeners(self, session: Session, listeners: list[Listener], info: SessionInfo, blocking: bool) -> None:
+        """Restore the objects and ``session.info`` as they were at the commit, and call the listeners."""
         self._restore_objects()
         for name, entry in self._entries.pop(session, {}).items():
             if isinstance(entry.original, _COLLECTIONS):
@@ -111,13 +125,14 @@ class LateListeners:
                 transaction.close()  # a listener has taken a connection, which would not join the next message
 
     def _restore_objects(self) -> None:
-        while self._loaded:
-            _, loaded = self._loaded.popitem()
+        while self._loaded_values:
+            _, loaded = self._loaded_values.popitem()
             for instance, values in loaded.values():
                 _restore_values(instance, values)
 
 
 def _restore_values(instance: object, values: dict[str, object]) -> None:
+    """Give a detached object back the `values` that have expired since."""
     state = inspect(instance, raiseerr=True)
     if state.detached:  # any other object can load its attributes again
         for name in state.unloaded & values.keys():
@@ -125,7 +140,10 @@ def _restore_values(instance: object, values: dict[str, object]) -> None:
 
 
 def _full_name(listener: Listener) -> str:
-    """SQLAlchemy wraps a listener that has ``named=True`` or ``once=True``."""
+    """Return the module, name and line of a listener, for a warning.
+
+    SQLAlchemy wraps a listener that has ``named=True`` or ``once=True``.
+    """
     if isfunction(listener) and str(listener.__module__).startswith("sqlalchemy."):
         listener = getclosurevars(listener).nonlocals.get("fn", listener)
     function = function_of(listener)
@@ -134,7 +152,8 @@ def _full_name(listener: Listener) -> str:
     return name if code is None else f"{name} (line {code.co_firstlineno})"
 
 
-def _is_continued(name: object, entry: _Entry, value: object) -> bool:
+def _is_unchanged_or_grown(name: object, entry: _InfoEntry, value: object) -> bool:
+    """Return whether `value` is the saved value of the key `name`, or a collection that still has all of its items."""
     saved = entry.saved_in[name]
     if not isinstance(saved, _COLLECTIONS) or not isinstance(value, _COLLECTIONS):
         return value is saved

@@ -1,4 +1,8 @@
-"""The loan of ``Sessions(join=True)``."""
+"""The loan of ``Sessions(join=True)``: a connection that all sessions inside a handler share.
+
+That connection is the *host*, and the sessions' connections are its *guests*. Each message or batch runs in a
+`JoinScope`, which admits the guests and checks their work before the commit.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,15 @@ from streamfw.errors import BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.orm.base import SESSION
 from streamfw.orm.sqlalchemy_loan import Maker, SessionLoan, binds_in
-from streamfw.outcome.asking import as_success, reason_to_undo
+from streamfw.outcome.asking import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import current_unit
 from streamfw.vocabulary.middleware import Call
 
-from .connections import Guest, Host
-from .listeners import LateListeners
+from .connections import GuestConnection, HostConnection
+from .listeners import DelayedListeners
 from .named_locks import NamedLocks
-from .scope import Scope, current_scope, let_take_turns
+from .scope import JoinScope, current_scope, serialize_store_statements
 from .stale import correct_in_this_thread
 
 if TYPE_CHECKING:  # it needs greenlet
@@ -34,23 +38,23 @@ _BLOCKING_DRIVER = (
 )
 
 
-def with_guests(call: Call, delay_listeners: bool | None, given: Message | MessageBatch) -> Awaitable[object]:
-    """Make the call of a handler and its middleware in a new scope."""
+def call_in_scope(call: Call, delay_listeners: bool | None, message: Message | MessageBatch) -> Awaitable[object]:
+    """Call a handler and its middleware in a new scope."""
     unit = current_unit()
     assert unit is not None
     loan = unit.loan
     assert isinstance(loan, JoiningLoan)
     if loan.listeners is None:  # a shared transaction has several scopes
-        loan.listeners = LateListeners(delay_listeners)
-        let_take_turns(unit)
-    return Scope(unit, loan._connection, loan.listeners, loan.named_locks).run(call, given)
+        loan.listeners = DelayedListeners(delay_listeners)
+        serialize_store_statements(unit)
+    return JoinScope(unit, loan._connection, loan.listeners, loan.named_locks).run(call, message)
 
 
 class JoiningLoan(SessionLoan):
     """A loan whose connection is the host of guests."""
 
-    _connection_class = Host
-    listeners: LateListeners | None = None
+    _connection_class = HostConnection
+    listeners: DelayedListeners | None = None  # set by the first scope
 
     def __init__(self, maker: Maker, blocking: bool) -> None:
         super().__init__(maker, blocking)
@@ -58,39 +62,45 @@ class JoiningLoan(SessionLoan):
 
     async def end(self, commit: bool) -> None:
         """See `Loan.end`. A connection that may hold a lock is closed, because the pool would keep that lock."""
-        self.lost |= self.named_locks.may_remain(commit)
+        self.lost |= self.named_locks.may_be_locked(commit)
         await super().end(commit)
 
     def open_within(self, connection: Connection) -> None:
-        """See `SessionLoan.open_within`. The ledger must see each statement on the test's connection."""
+        """Begin a savepoint on the connection of a blocking test, and let the ledger see each statement there."""
         super().open_within(connection)
-        event.listen(connection, "before_cursor_execute", self._count)
-        self._stack.callback(event.remove, connection, "before_cursor_execute", self._count)
+        event.listen(connection, "before_cursor_execute", self._count_statement)
+        self._cleanup.callback(event.remove, connection, "before_cursor_execute", self._count_statement)
 
-    def open_within_async(self, connection: AsyncConnection, give_back: Callable[[], None]) -> None:
+    def open_within_async(self, connection: AsyncConnection, release_connection: Callable[[], None]) -> None:
         """Begin a savepoint on the connection of an async test."""
-        self._stack.callback(give_back)
+        self._cleanup.callback(release_connection)
         assert connection.sync_connection is not None
         self.open_within(connection.sync_connection)
         self._bind = connection
 
-    def _count(self, *_: object) -> None:
+    def _count_statement(self, *_: object) -> None:
         self.watch.use()
 
     def _covers(self, using: object) -> bool:
-        """See `Loan._covers`."""
-        joining = (bind for bind in binds_in(using) if isinstance(bind, Guest | Engine))
-        return any(bind.dialect is self._connection.dialect for bind in joining) or super()._covers(using)
+        """Return whether `using` works on this connection.
+
+        Guests and engines of the same dialect do, because they join.
+        """
+        joining_binds = (bind for bind in binds_in(using) if isinstance(bind, GuestConnection | Engine))
+        return any(bind.dialect is self._connection.dialect for bind in joining_binds) or super()._covers(using)
 
     def _hand_out(self, connection: object) -> None:
-        """See `Loan._hand_out`."""
+        """Record that the handler gets the driver's connection, whose statements the ledger cannot see.
+
+        Raises `BrokerRefused` if async code would get a blocking one.
+        """
         if connection is self.driver and (scope := current_scope()) is not None:
             if scope.blocking and scope.is_in_loop():
                 raise BrokerRefused(_BLOCKING_DRIVER)
             scope.ledger.is_unwatched = True
 
     def _begin_call(self) -> Undo | None:
-        """See `Loan._begin_call`."""
+        """Let the scope begin a call that middleware can undo. See `Loan._begin_call`."""
         scope = current_scope()
         return None if scope is None else scope.begin_call()
 
@@ -104,20 +114,23 @@ class JoiningLoan(SessionLoan):
         scope = current_scope()
         if scope is None or scope.is_in_loop():
             return call()
-        return _in_thread(scope, call)
+        return _call_blocking_handler(scope, call)
 
 
-def _in_thread(scope: Scope, call: Callable[[], object]) -> object:
-    """Call a `def` handler. Its thread, and so a scoped session, may serve another message before the scope ends."""
+def _call_blocking_handler(scope: JoinScope, call: Callable[[], object]) -> object:
+    """Call a `def` handler, and take the connection from its sessions when it ends.
+
+    Its thread, and so a scoped session, may serve another message before the scope ends.
+    """
     correct_in_this_thread()
-    since = scope.watch.uses
+    start_position = scope.watch.uses
     failed = True
     try:
         try:
             result = call()
         except MAY_SUCCEED as raised:
-            result = as_success(raised)
+            result = reraise_unless_success(raised)
         failed = reason_to_undo(result) is not None
         return result
     finally:
-        scope.leave_thread(failed, since)
+        scope.leave_thread(failed, start_position)

@@ -1,4 +1,11 @@
-"""The guests of one message or batch, and the order of their statements."""
+"""The scope of one message or batch under ``Sessions(join=True)``: its guests, and the order of their statements.
+
+The transaction runs on the *host* connection. A *guest* is the connection of a session that shares it. Guests of
+concurrent tasks wait for a `Reservation`, and a mutex allows one statement at a time.
+
+Middleware may *call* the handler several times in one scope, and undo a single call. A *position* is a number from the
+`SavepointLedger` that orders statements, guests and calls. A *step* runs after the real commit or rollback.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +23,21 @@ from sqlalchemy.orm import Session
 
 from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.contracts.store.transactions import UnitOfWork
-from streamfw.contracts.store.watch import outlived
+from streamfw.contracts.store.watch import outlived_handler_error
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.orm.sqlalchemy_savepoints import lock_on_sqlite
 from streamfw.outcome.asking import keeps_writes
 from streamfw.outcome.reading import DELIBERATE
 from streamfw.unit_of_work import CURRENT_UNIT, context_after_commit
-from streamfw.util.contexts import apart
+from streamfw.util.contexts import await_in_context
 from streamfw.vocabulary.middleware import Call
 
 from .kept_sessions import KeptSessions
-from .ledger import Ledger
-from .listeners import LateListeners
+from .ledger import SavepointLedger
+from .listeners import DelayedListeners
 from .named_locks import NamedLocks
-from .stale import SessionUse, correct_if_stale, mark_stale, moment
+from .stale import SessionUse, correct_if_stale, mark_stale, next_tick
 from .turns import Mutex, Reservation
 from .unflushed import UnflushedChanges
 
@@ -43,8 +50,8 @@ _BLOCKS_LOOP: Final = (
 _STREAMING: Final = "MySQL runs no other statement while a joined session streams its rows. Read them all first"
 
 
-class Member(Protocol):
-    """See `Guest`."""
+class ScopeGuest(Protocol):
+    """The part of `GuestConnection` that a scope uses."""
 
     position: int
 
@@ -57,100 +64,110 @@ class _ScriptDriver(Protocol):
     async def execute(self, script: str, /) -> object: ...
 
 
-class _Visit(NamedTuple):
-    """Where a task or thread stands in its scope. `call`: the position at which middleware has called it."""
+class _CallerState(NamedTuple):
+    """The state of a task or thread in its scope: its latest reservation, and the position of its call.
 
-    scope: Scope
+    `call` is -1 unless middleware has begun a call that it can undo.
+    """
+
+    scope: JoinScope
     reservation: Reservation
     call: int
 
 
-_VISIT: Final[ContextVar[_Visit]] = ContextVar("streamfw_visit")
-_STATEMENT: Final[ContextVar[object]] = ContextVar("streamfw_statement")
+_CALLER_STATE: Final[ContextVar[_CallerState]] = ContextVar("streamfw_visit")
+_STATEMENT_TOKEN: Final[ContextVar[object]] = ContextVar("streamfw_statement")
 
 
-def current_scope() -> Scope | None:
+def current_scope() -> JoinScope | None:
     """Return the scope of the calling handler, unless the caller acts outside of its transaction."""
-    visit = _VISIT.get(None)
-    if visit is None or visit.scope.unit is not CURRENT_UNIT.get(None):
+    caller_state = _CALLER_STATE.get(None)
+    if caller_state is None or caller_state.scope.unit is not CURRENT_UNIT.get(None):
         return None
-    return visit.scope
+    return caller_state.scope
 
 
-class Scope:
-    """Admits guests to the transaction `unit`, which runs on `host`. Its plain methods block as SQLAlchemy's do.
+class JoinScope:
+    """Admits guests to the transaction `unit`, which runs on `host`. Its plain methods block as SQLAlchemy's do."""
 
-    - `guests`: those that are not closed.
-    - `is_streaming`: returns whether a result still occupies the connection.
-    - `began`: the `moment` of its start, or of the latest repetition of its handler.
-    """
-
-    def __init__(self, unit: UnitOfWork, host: Connection, listeners: LateListeners, named_locks: NamedLocks) -> None:
+    def __init__(
+        self, unit: UnitOfWork, host: Connection, listeners: DelayedListeners, named_locks: NamedLocks
+    ) -> None:
         assert unit.loan is not None
         self.unit = unit
         self.host = host
         self.watch = unit.loan.watch
-        self.ledger = Ledger(self.watch, self._send, sends_scripts=host.dialect.driver == "asyncpg")
-        self.guests: set[Member] = set()
-        self.is_streaming: Callable[[], bool] = bool
-        self.is_over = False
+        self.ledger = SavepointLedger(self.watch, self._send, sends_scripts=host.dialect.driver == "asyncpg")
+        self.guests: set[ScopeGuest] = set()  # those that are not closed
+        self.is_streaming: Callable[[], bool] = bool  # returns whether a result still occupies the connection
+        self.is_over = False  # whether the handler and its middleware have ended
         self.blocking = not host.dialect.is_async
         self._loan = unit.loan
         self._loop = asyncio.get_running_loop()
         self.listeners = listeners
         self.named_locks = named_locks
-        self.began = moment()
-        self.changed_tables: set[str] = set()
-        self._committed_keys: set[object] = set()
-        self._sessions: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()
-        self._kept = KeptSessions(host.dialect, unit._subscriber or "a handler", self.ledger.new_position)
+        self.began_at = next_tick()  # the `next_tick` of its start, or of the latest repetition of its handler
+        self.changed_tables: set[str] = set()  # the tables whose existing rows a guest may have changed
+        self._committed_keys: set[object] = set()  # the identity keys of the objects that its sessions have committed
+        self._session_uses: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()  # one record per call
+        self._kept_sessions = KeptSessions(host.dialect, unit._subscriber or "a handler", self.ledger.new_position)
         self.root_reservation = Reservation(self.blocking)
-        self._first_visit = _Visit(self, self.root_reservation, -1)
-        self._undone_calls: list[range] = []
-        self._mutex = Mutex(self.blocking)
-        self._statement: object = None
+        self._initial_state = _CallerState(self, self.root_reservation, -1)
+        self._undone_calls: list[range] = []  # the positions of the calls that middleware has undone
+        self._mutex = Mutex(self.blocking)  # held during each statement
+        self._statement_token: object = None  # identifies the running statement, if there is one
 
     # -- the handler
 
-    async def run(self, call: Call, given: Message | MessageBatch) -> object:
-        """Make the call. Raises `BrokerRefused` instead of a success whose writes are not what its sessions meant."""
-        token = _VISIT.set(self._first_visit)
+    async def run(self, call: Call, message: Message | MessageBatch) -> object:
+        """Make the call, and return its result.
+
+        Raises `BrokerRefused` instead of a success if the transaction does not have exactly the writes that its
+        sessions have committed.
+        """
+        token = _CALLER_STATE.set(self._initial_state)
         succeeded = False
         try:
             try:
-                result = await call(given)
+                result = await call(message)
             except DELIBERATE as raised:
                 result = raised
-            await self._wait_for_statement()
-            if keeps_writes(given, result):
+            await self._end_and_wait_for_statement()
+            if keeps_writes(message, result):
                 self.ledger.check_commit()
                 succeeded = True
             return result
         except Exception:
-            await self._wait_for_statement()
+            await self._end_and_wait_for_statement()
             raise
         finally:
             self.is_over = True
             self._loan.lost |= self._mutex.locked()
-            _VISIT.reset(token)
-            self._kept.note_end(failed=not succeeded)
+            _CALLER_STATE.reset(token)
+            self._kept_sessions.record_end(failed=not succeeded)
             if not succeeded:  # as a step, because the program's own steps may still commit those changes
-                self.watch.steps.append((None, self._kept.discard_changes))
-            if self._sessions:
+                self.watch.steps.append((None, self._kept_sessions.discard_changes))
+            if self._session_uses:
                 self.watch.steps.append((None, self._mark_sessions_stale))
             if self.guests:
-                await self._run(partial(self.dismiss, failed=not succeeded))
+                await self._run_blocking(partial(self.dismiss_guests, failed=not succeeded))
 
-    async def _wait_for_statement(self) -> None:
-        """End the scope. A task that the handler has left behind may be using the connection."""
+    async def _end_and_wait_for_statement(self) -> None:
+        """End the scope, and wait for a running statement.
+
+        A task that the handler has left behind may have sent one.
+        """
         self.is_over = True
         await self._mutex.acquire_in_loop()
         self._mutex.release()
 
-    def dismiss(self, failed: bool, since: int = 0) -> None:
-        """Take the connection from open sessions, because a scoped session would use it for its next message. After a
-        success, one that has written stays, because its provider may yet commit."""
-        self._kept.note_end(failed, since)
+    def dismiss_guests(self, failed: bool, since: int = 0) -> None:
+        """Take the connection from the open sessions whose guests date from the position `since` on.
+
+        A scoped session would otherwise use it for its next message. After a success, a guest that has written stays,
+        because its provider may yet commit.
+        """
+        self._kept_sessions.record_end(failed, since)
         for guest in list(self.guests):
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
@@ -158,89 +175,92 @@ class Scope:
     def leave_thread(self, failed: bool, since: int) -> None:
         """End the call of a `def` handler. Its thread may take the session to the next message, whose changes cannot be
         told from these. So discard them now, unless middleware or a step after the rollback may still commit them."""
-        may_be_committed = self._visit().call >= 0 or any(otherwise for _, otherwise in self.watch.steps)
+        may_be_committed = self._caller_state().call >= 0 or any(otherwise for _, otherwise in self.watch.steps)
         if failed and not may_be_committed:
-            self._kept.discard_changes(since)
-        self.dismiss(failed, since)
+            self._kept_sessions.discard_changes(since)
+        self.dismiss_guests(failed, since)
 
-    def note_use(self, session: Session) -> UnflushedChanges:
-        """Note that the running call uses a session, and return the record of its unflushed changes."""
-        return self._kept.note_use(session, self._visit().call)
+    def record_use(self, session: Session) -> UnflushedChanges:
+        """Record that the running call uses a session, and return the record of its unflushed changes."""
+        return self._kept_sessions.record_use(session, self._caller_state().call)
 
-    def use_of(self, session: Session) -> SessionUse:
+    def session_use(self, session: Session) -> SessionUse:
         """Return the record of what the running call does with a session. Middleware can undo a single call."""
-        uses = self._sessions.setdefault(session, [])
-        call = self._visit().call
+        uses = self._session_uses.setdefault(session, [])
+        call = self._caller_state().call
         if not uses or uses[-1].call != call:
             thread = threading.get_ident() if self.blocking else None
             uses.append(SessionUse(thread, call, self.changed_tables, self._committed_keys))
-            uses[-1].note_begin(session)
+            uses[-1].record_begin(session)
         return uses[-1]
 
-    def correct(self, session: Session) -> None:
+    def correct_session(self, session: Session) -> None:
         """Correct a session that has outlived a failed attempt."""
-        self.note_use(session)
-        correct_if_stale(session, self.began, self._sessions.setdefault(session, []))
+        self.record_use(session)
+        correct_if_stale(session, self.began_at, self._session_uses.setdefault(session, []))
 
     def _mark_sessions_stale(self, since: int = -1) -> None:
-        for reference in self._sessions.keyrefs():  # a copy, because a thread may still add one
+        """Mark the sessions of the calls from the position `since` on, so that their next use corrects
+        their objects.
+        """
+        for reference in self._session_uses.keyrefs():  # a copy, because a thread may still add one
             session = reference()
             if session is None:
                 continue
-            uses = self._sessions[session]
+            uses = self._session_uses[session]
             while uses and uses[-1].call >= since:
                 use = uses.pop()
                 self.listeners.forget(session, use.call)
-                self._kept.note_failure(session)
+                self._kept_sessions.record_failure(session)
                 if session.identity_map:
-                    mark_stale(session, use, _before_use_of_stale)
+                    mark_stale(session, use, _correct_before_use)
 
     def begin_call(self) -> Callable[[], Awaitable[None]]:
-        """See `Loan._begin_call`."""
+        """Begin a call of middleware. Return the function that must run before that call is rolled back."""
         position = self.ledger.new_position()
-        _VISIT.set(self._visit()._replace(call=position))
+        _CALLER_STATE.set(self._caller_state()._replace(call=position))
 
-        async def forget() -> None:
+        async def forget_call() -> None:
             self._undone_calls.append(range(position, self.watch.uses))
-            _VISIT.set(self._visit()._replace(call=self.ledger.new_position()))
+            _CALLER_STATE.set(self._caller_state()._replace(call=self.ledger.new_position()))
             await self._mutex.acquire_in_loop()
             self._mutex.release()
-            self.ledger.forgive(position)
-            await self._run(partial(self.dismiss, failed=True, since=position))
-            self._kept.discard_changes(since=position)
+            self.ledger.forget_all_since(position)
+            await self._run_blocking(partial(self.dismiss_guests, failed=True, since=position))
+            self._kept_sessions.discard_changes(since=position)
             self._mark_sessions_stale(since=position)
-            self.began = moment()
+            self.began_at = next_tick()
 
-        return forget
+        return forget_call
 
-    def tell_listeners_later(self, session: Session) -> None:
+    def delay_commit_listeners(self, session: Session) -> None:
         """Turn the ``after_commit`` listeners of the running commit into a step."""
-        if (tell := self.listeners.withhold(session, self._visit().call, self.blocking)) is None:
+        if (call_listeners := self.listeners.withhold(session, self._caller_state().call, self.blocking)) is None:
             return
         context = context_after_commit()
         self.ledger.known_uses += 1
         if self.blocking:
-            self.watch.steps.append((partial(in_handler_thread, partial(context.run, tell)), None))
+            self.watch.steps.append((partial(in_handler_thread, partial(context.run, call_listeners)), None))
         else:
-            self.watch.steps.append((partial(apart, util.greenlet_spawn, tell, context), None))
+            self.watch.steps.append((partial(await_in_context, util.greenlet_spawn, call_listeners, context), None))
 
     # -- statements
 
     def is_left_behind(self) -> bool:
         """Return whether the caller belongs to a call that has ended."""
-        call = self._visit().call
+        call = self._caller_state().call
         return self.is_over or any(call in undone for undone in self._undone_calls)
 
-    def admit(self) -> None:
+    def check_usable(self) -> None:
         """Raise `BrokerRefused` if the caller must not use the transaction any more."""
         if self.is_left_behind():
-            raise outlived()
+            raise outlived_handler_error()
         if current_scope() not in (self, None):
             raise BrokerRefused("two handlers use one session at the same time: give each message its own")
         self.ledger.raise_refusal()
 
-    def caller(self) -> object:
-        """Return what tells the calling task or thread from others."""
+    def caller_identity(self) -> object:
+        """Return the identity of the calling thread, or the calling task."""
         return threading.get_ident() if self.blocking else asyncio.current_task()
 
     def is_in_loop(self) -> bool:
@@ -249,19 +269,20 @@ class Scope:
 
     def is_in_statement(self) -> bool:
         """Return whether the caller already has the connection, as a listener of a statement does."""
-        return self._statement is _STATEMENT.get(self)
+        # The default is `self`, because None would match when no statement runs.
+        return self._statement_token is _STATEMENT_TOKEN.get(self)
 
     def reserve(self, only_reads: bool, owner: object) -> Reservation:
-        """Wait until no guest of a concurrent task is in the middle of its writes."""
+        """Return a reservation, once no guest of a concurrent task is in the middle of its writes."""
         if self.blocking and self.is_in_loop():
             self.fail(_BLOCKS_LOOP)
-        self.admit()
-        visit = self._visit()
-        reservation = visit.reservation.take(only_reads)
+        self.check_usable()
+        caller_state = self._caller_state()
+        reservation = caller_state.reservation.reserve_nested(only_reads)
         reservation.owner = owner
-        reservation.tell_passed()
+        reservation.notify_passed()
         if current_scope() is self:
-            _VISIT.set(visit._replace(reservation=reservation))
+            _CALLER_STATE.set(caller_state._replace(reservation=reservation))
         return reservation
 
     def fail(self, why: str, cause: BaseException | None = None) -> NoReturn:
@@ -269,32 +290,35 @@ class Scope:
         raise self.ledger.refuse(why, cause) from cause
 
     @contextmanager
-    def alone(self) -> Generator[None, None, None]:
-        """Have the connection, because a driver runs one statement at a time."""
+    def lock_connection(self) -> Generator[None, None, None]:
+        """Use the connection exclusively, because a driver runs one statement at a time."""
         if self.is_in_statement():
             yield
             return
         self._mutex.acquire()
-        with self._having_connection():
+        with self._mutex_acquired():
             yield
 
     @contextmanager
-    def as_handler(self, only_reads: bool = True) -> Generator[None, None, None]:
+    def host_statement(self, only_reads: bool = True) -> Generator[None, None, None]:
         """Wait for a reservation and for the connection, for a statement that belongs to no guest."""
         with ExitStack() as stack:
             if not self.is_in_statement():
-                stack.callback(self.reserve(only_reads, self.caller()).end)
-            stack.enter_context(self.alone())
-            self.before_statement()
+                stack.callback(self.reserve(only_reads, self.caller_identity()).end)
+            stack.enter_context(self.lock_connection())
+            self.check_before_statement()
             yield
 
-    def before_statement(self) -> None:
-        """Like `admit`, once the caller has the connection."""
-        self.admit()
+    def check_before_statement(self) -> None:
+        """Like `check_usable`, once the caller has the connection.
+
+        Also fail the attempt while a result is streaming.
+        """
+        self.check_usable()
         if self.is_streaming():  # the driver would discard the remaining rows
             self.fail(_STREAMING)
 
-    async def within(self, manager: AbstractContextManager[object], work: Callable[[], Awaitable[T]]) -> T:
+    async def await_within(self, manager: AbstractContextManager[object], work: Callable[[], Awaitable[T]]) -> T:
         """Await `work` inside a blocking context manager."""
         if self.blocking:
             with manager:
@@ -309,31 +333,33 @@ class Scope:
     async def for_store(self, work: Callable[[], Awaitable[T]]) -> T:
         """Await statements of streamfw, such as a publish, between those of the guests."""
         if not self.blocking or not self.is_in_loop() or self.is_in_statement():
-            return await self.within(self.as_handler(), work)
+            return await self.await_within(self.host_statement(), work)
         await self._mutex.acquire_in_loop()  # the event loop cannot wait for the reservation of a thread
-        with self._having_connection():
-            self.before_statement()
+        with self._mutex_acquired():
+            self.check_before_statement()
             return await work()
 
     @contextmanager
-    def _having_connection(self) -> Generator[None, None, None]:
-        self._statement = object()
-        token = _STATEMENT.set(self._statement)
+    def _mutex_acquired(self) -> Generator[None, None, None]:
+        """Mark the caller as being in a statement, and release the mutex afterwards. The caller has acquired it."""
+        self._statement_token = object()
+        token = _STATEMENT_TOKEN.set(self._statement_token)
         try:
             yield
         finally:
-            self._statement = None
+            self._statement_token = None
             self._mutex.release()
-            _STATEMENT.reset(token)
+            _STATEMENT_TOKEN.reset(token)
 
-    def _visit(self) -> _Visit:
-        visit = _VISIT.get(self._first_visit)
-        return visit if visit.scope is self else self._first_visit
+    def _caller_state(self) -> _CallerState:
+        caller_state = _CALLER_STATE.get(self._initial_state)
+        return caller_state if caller_state.scope is self else self._initial_state
 
-    def _run(self, function: Callable[[], None]) -> Awaitable[None]:
+    def _run_blocking(self, function: Callable[[], None]) -> Awaitable[None]:
         return in_handler_thread(function) if self.blocking else util.greenlet_spawn(function)
 
     def _send(self, sql: str) -> None:
+        """Execute a statement or script of the ledger on the host."""
         if self.unit._cheap_savepoints:  # no store has sent BEGIN
             lock_on_sqlite(self.host)
         if ";" in sql:
@@ -342,7 +368,10 @@ class Scope:
             self.host.exec_driver_sql(sql)
 
     def _send_script(self, script: str) -> None:
-        """SQLAlchemy prepares every statement on asyncpg, and a script cannot be prepared."""
+        """Send a script directly to asyncpg.
+
+        SQLAlchemy prepares every statement there, and a script cannot be prepared.
+        """
         driver = cast(_ScriptDriver, self._loan.driver)
         with self.watch.statement(script):
             try:
@@ -351,20 +380,21 @@ class Scope:
                 raise self._loan.own_error(error)  # noqa: B904 - it has its cause
 
 
-def _before_use_of_stale(session: Session) -> None:
+def _correct_before_use(session: Session) -> None:
+    """Correct a stale session before its next use. Outside of a scope, only do so between its transactions."""
     if (scope := current_scope()) is not None:
-        scope.correct(session)
+        scope.correct_session(session)
     elif not session.in_transaction():
-        correct_if_stale(session, moment())
+        correct_if_stale(session, next_tick())
 
 
-def let_take_turns(unit: UnitOfWork) -> None:
+def serialize_store_statements(unit: UnitOfWork) -> None:
     """Let the store's own statements in `unit` run between those of the guests."""
     for name in unit._statements:
-        vars(unit)[name] = partial(_between_guests, unit, getattr(unit, name))
+        vars(unit)[name] = partial(_run_between_guests, unit, getattr(unit, name))
 
 
-def _between_guests(unit: UnitOfWork, method: Callable[..., Awaitable[T]], *arguments: object) -> Awaitable[T]:
+def _run_between_guests(unit: UnitOfWork, method: Callable[..., Awaitable[T]], *arguments: object) -> Awaitable[T]:
     scope = current_scope()
     if scope is None or scope.unit is not unit:
         return method(*arguments)

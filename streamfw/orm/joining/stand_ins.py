@@ -1,8 +1,9 @@
 """Lets a retry load again the attributes that have shown an undone write.
 
-`stale` reloads an object before the retry has repeated its writes, and a query never overwrites a loaded attribute. So
-the retry would miss its own write. Such an attribute is therefore unloaded again, and the next query, ``get`` or lazy
-load fills it. Its reloaded value is a *stand-in* for code that cannot load it: async code, and a detached object.
+After a rollback, `stale_objects` reloads an object before the retry has repeated its writes, and a query never
+overwrites a loaded attribute. So the retry would miss its own write. Such an attribute is therefore unloaded again, and
+the next query, ``get`` or lazy load fills it. Its reloaded value is a *stand-in* for code that cannot load it: async
+code, and a detached object.
 
 The relationships that lead to such an attribute are unloaded too, because a query does not descend into a loaded one.
 """
@@ -27,7 +28,7 @@ from .filters import members_of, needs_its_query, relationships_with_members
 
 _State = InstanceState[object]
 
-KEPT_CORRECTIONS: Final = 10
+MAX_KEPT_CORRECTIONS: Final = 10
 """The stand-in of a relationship drops its members after this many later corrections of its session."""
 
 
@@ -40,14 +41,16 @@ class SeenValues:
 
     def __init__(self, state: _State, only_read: set[str], overwritten: dict[str, object]) -> None:
         self._state = state
-        self._values = overwritten | {name: _value(state, name) for name in _mapped(state, only_read)}
+        self._values = overwritten | {
+            name: _current_value(state, name) for name in _loaded_attributes(state, only_read)
+        }
 
     def has_changed(self, name: str) -> bool:
         """Return whether the object has another value now."""
         if name not in self._values:
             return True
         seen = self._values[name]
-        stored = _value(self._state, name)
+        stored = _current_value(self._state, name)
         column = self._state.mapper.column_attrs.get(name)
         if column is not None:
             return column.columns[0].type.compare_values(seen, stored) is not True
@@ -56,9 +59,12 @@ class SeenValues:
 
 @dataclass(eq=False)
 class _StandIn:
-    """The loader of one attribute of one object. It is pickled with that object.
+    """The loader of one unloaded attribute of one object. SQLAlchemy calls it when the attribute is read.
 
-    `value` is `NO_VALUE` once it has let go of its members.
+    It is pickled with that object, so its module, its name and its fields must not change.
+
+    - `value`: the reloaded value. It is `NO_VALUE` once `_release_old_members` has dropped it.
+    - `may_refresh`: False if a refresh would find other members than the relationship's own query.
     """
 
     name: str
@@ -66,6 +72,7 @@ class _StandIn:
     may_refresh: bool
 
     def __call__(self, state: _State, passive: PassiveFlag) -> object:
+        """Load the attribute from the database if that is possible. Otherwise return the stand-in's value."""
         if not passive & PassiveFlag.SQL_OK:  # a backref, or the condition of an `update()`
             return self._peek(state)
         if self.value is LoaderCallableStatus.NO_VALUE:
@@ -77,18 +84,21 @@ class _StandIn:
         private.remove_loader(state, self.name)
         is_column = self.name in state.mapper.column_attrs
         with state.session.no_autoflush if is_column else nullcontext():
-            has_row = refresh(state.session, state.object, [self.name])
+            has_row = try_refresh(state.session, state.object, [self.name])
         return LoaderCallableStatus.ATTR_WAS_SET if has_row else self.value
 
     def _peek(self, state: _State) -> object:
-        """A returned value counts as loaded. Only a relationship to one object must tell, because it is being set."""
+        """Return the value for a read that may send no SQL, or `PASSIVE_NO_RESULT`.
+
+        A returned value counts as loaded. So only a relationship to one object returns it, because it is being set.
+        """
         relationship = state.mapper.relationships.get(self.name)
         if relationship is None or relationship.uselist or self.value is LoaderCallableStatus.NO_VALUE:
             return LoaderCallableStatus.PASSIVE_NO_RESULT
         return self.value
 
 
-def refresh(session: Session, instance: object, names: Collection[str]) -> bool:
+def try_refresh(session: Session, instance: object, names: Collection[str]) -> bool:
     """Load attributes again. Return False if the row is gone."""
     try:
         try:
@@ -101,7 +111,10 @@ def refresh(session: Session, instance: object, names: Collection[str]) -> bool:
 
 
 def _load_expired(instance: object, names: Collection[str]) -> None:
-    """Columns come first, because their query also fills the relationships that must not load by themselves."""
+    """Load attributes by reading them.
+
+    Columns come first, because their query also fills the relationships that must not load by themselves.
+    """
     relationships = instance_state(instance).mapper.relationships
     for name in sorted(names, key=lambda name: name in relationships):
         getattr(instance, name)
@@ -109,77 +122,88 @@ def _load_expired(instance: object, names: Collection[str]) -> None:
 
 def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: Mapping[_State, SeenValues]) -> None:
     """Give stand-ins to those of the `reloaded` attributes whose values the rollback has changed."""
-    present = {state: _mapped(state, names) for state, names in reloaded.items()}
-    changed = {state: set(filter(seen[state].has_changed, names)) for state, names in present.items()}
-    _add_leading_relationships(changed, present)
-    stand_ins = [(state, _stand_in(state, name)) for state, names in changed.items() for name in names]
+    loaded = {state: _loaded_attributes(state, names) for state, names in reloaded.items()}
+    changed = {state: set(filter(seen[state].has_changed, names)) for state, names in loaded.items()}
+    _add_leading_relationships(changed, loaded)
+    stand_ins = [(state, _new_stand_in(state, name)) for state, names in changed.items() for name in names]
     for state, stand_in in stand_ins:
-        private.unload(session, state, stand_in.name, stand_in)
+        private.expire_with_loader(session, state, stand_in.name, stand_in)
     if stand_ins:
         _let_first_get_query(session)
         _release_old_members(
-            session, WeakSet(one for state, one in stand_ins if one.name in state.mapper.relationships)
+            session, WeakSet(loader for state, loader in stand_ins if loader.name in state.mapper.relationships)
         )
 
 
-_with_members: Final[WeakKeyDictionary[Session, list[WeakSet[_StandIn]]]] = WeakKeyDictionary()
+# The stand-ins of relationships that still have their members: for each session, one set per correction.
+_relationship_stand_ins: Final[WeakKeyDictionary[Session, list[WeakSet[_StandIn]]]] = WeakKeyDictionary()
 
 
 def _release_old_members(session: Session, newest: WeakSet[_StandIn]) -> None:
-    """The session holds a stand-in, which holds its members, and they may hold their owner. So none is ever freed."""
+    """Record the stand-ins of the `newest` correction, and make those of old corrections drop their members.
+
+    The session holds a stand-in, which holds its members, and they may hold their owner. So none would ever be freed.
+    """
     if not newest:
         return
-    corrections = [*filter(None, _with_members.get(session, ())), newest]
-    for old in corrections[:-KEPT_CORRECTIONS]:
-        for stand_in in old:
+    corrections = [*filter(None, _relationship_stand_ins.get(session, ())), newest]
+    for old_stand_ins in corrections[:-MAX_KEPT_CORRECTIONS]:
+        for stand_in in old_stand_ins:
             stand_in.value = LoaderCallableStatus.NO_VALUE
-    _with_members[session] = corrections[-KEPT_CORRECTIONS:]
+    _relationship_stand_ins[session] = corrections[-MAX_KEPT_CORRECTIONS:]
 
 
 def _let_first_get_query(session: Session) -> None:
-    """The failed attempt has found the object in the identity map from its second ``get`` on, without an autoflush."""
-    asked: WeakSet[_State] = WeakSet()
+    """Make the first ``get`` of each object with stand-ins send a query, and later ones not.
+
+    The failed attempt has found the object in the identity map from its second ``get`` on, without an autoflush.
+    """
+    queried: WeakSet[_State] = WeakSet()
 
     def needs_query(state: _State) -> bool:
-        if state in asked or not names_with_stand_ins(state):
+        if state in queried or not names_with_stand_ins(state):
             return False
-        asked.add(state)
+        queried.add(state)
         return True
 
-    private.let_get_query(session, needs_query)
+    private.bypass_identity_map(session, needs_query)
 
 
 def names_with_stand_ins(state: _State) -> set[str]:
     """Return the attributes that nothing has loaded since `unload_changed`."""
-    return {name for name, loader in private.loaders(state).items() if isinstance(loader, _StandIn)} - state.dict.keys()
+    return {
+        name for name, loader in private.instance_loaders(state).items() if isinstance(loader, _StandIn)
+    } - state.dict.keys()
 
 
-def _add_leading_relationships(changed: dict[_State, set[str]], present: Mapping[_State, set[str]]) -> None:
+def _add_leading_relationships(changed: dict[_State, set[str]], loaded: Mapping[_State, set[str]]) -> None:
+    """Add to `changed` every loaded relationship that leads to a changed object, directly or through others."""
     owners: dict[_State, list[tuple[_State, str]]] = {}
-    for state, names in present.items():
+    for state, names in loaded.items():
         for name in names.intersection(state.mapper.relationships.keys()):
             for member in members_of(state, state.mapper.relationships[name]):
                 owners.setdefault(instance_state(member), []).append((state, name))
-    reached = [state for state, names in changed.items() if names]
-    while reached:
-        for owner, name in owners.pop(reached.pop(), ()):
+    to_visit = [state for state, names in changed.items() if names]
+    while to_visit:
+        for owner, name in owners.pop(to_visit.pop(), ()):
             changed[owner].add(name)
-            reached.append(owner)
+            to_visit.append(owner)
 
 
-def _stand_in(state: _State, name: str) -> _StandIn:
+def _new_stand_in(state: _State, name: str) -> _StandIn:
     relationship = state.mapper.relationships.get(name)
     may_refresh = relationship is None or not needs_its_query(state, relationship)
-    return _StandIn(name, _value(state, name), may_refresh)
+    return _StandIn(name, _current_value(state, name), may_refresh)
 
 
-def _mapped(state: _State, names: set[str]) -> set[str]:
+def _loaded_attributes(state: _State, names: set[str]) -> set[str]:
     """Return those of `names` that are loaded columns, or loaded relationships that hold their members."""
-    relationships = (one.key for one in relationships_with_members(state, names))
+    relationships = (relationship.key for relationship in relationships_with_members(state, names))
     return {*state.mapper.column_attrs.keys(), *relationships}.intersection(names, state.dict)
 
 
-def _value(state: _State, name: str) -> object:
+def _current_value(state: _State, name: str) -> object:
+    """Return the value of a loaded attribute. For a collection, return a new list of its members."""
     relationship = state.mapper.relationships.get(name)
     if relationship is not None and relationship.uselist:
         return members_of(state, relationship)
@@ -191,7 +215,7 @@ def _identities(value: object) -> list[int]:
 
 
 def _may_block() -> bool:
-    """In an event loop, only the greenlet of an async session can wait for the database."""
+    """Return whether the caller can wait for the database. In an event loop, only an async session's greenlet can."""
     if asyncio._get_running_loop() is None:
         return True
     return "greenlet" in sys.modules and sys.modules["greenlet"].getcurrent().parent is not None

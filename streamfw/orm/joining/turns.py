@@ -1,4 +1,5 @@
-"""Lets the guests of concurrent tasks or threads run their transactions one after another.
+"""Lets the *guests* (connections of joined sessions) of concurrent tasks or threads run their transactions one after
+another.
 
 Theory of operation
     Guests share a connection, so the database does not isolate them: ``for update`` excludes none of them, and one's
@@ -22,11 +23,11 @@ from typing import Final
 
 from sqlalchemy import util
 
-PATIENCE = 1.0  # seconds
-PATIENCE_WITH_LOCKS = 10.0
-EVERYTHING: Final = "*"
+PASS_AFTER_SECONDS = 1.0  # how long a task waits for the same holder before it passes
+PASS_LOCKS_AFTER_SECONDS = 10.0  # the same, if the holder's locks or protected reads exclude that task
+ALL_TABLES: Final = "*"
 """Stands for the tables of a statement whose reach is unknown, such as a setting."""
-_LOOK: Final = 0.001  # seconds between the event loop's tries at a lock of threads
+_POLL_SECONDS: Final = 0.001  # between the event loop's tries to get a `threading.Lock`
 
 
 class Mutex:
@@ -38,7 +39,7 @@ class Mutex:
         self.locked = self._lock.locked
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Return False after `timeout` seconds."""
+        """Acquire the lock from blocking code or a greenlet. Return False after `timeout` seconds."""
         if not isinstance(self._lock, asyncio.Lock):
             return self._lock.acquire(timeout=timeout or -1)
         return util.await_only(self._acquire_within(timeout) if timeout else self._lock.acquire())
@@ -49,7 +50,7 @@ class Mutex:
             await self._lock.acquire()
             return
         while not self._lock.acquire(blocking=False):  # noqa: ASYNC110 - a thread cannot set an event of the loop
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _acquire_within(self, timeout: float) -> bool:
         try:
@@ -61,74 +62,76 @@ class Mutex:
 
 
 class Reservation:
-    """The right to use the connection, nested in `outer`. The outermost reservation is the handler's.
-
-    - `owner`: the task or thread of its guest. `tables`: those on which the guest relies.
-    - `is_exclusive`: it has locks or settings, so a writer waits longer. `excludes_readers`: a reader does too.
-    - `overtaken_on`: the tables that another task has changed since.
-    - `on_pass`: called when a task that has passed it gets the connection.
-    """
+    """The right to use the connection, nested in `outer`. The outermost reservation is the handler's."""
 
     def __init__(self, blocking: bool, outer: Reservation | None = None) -> None:
         self._blocking = blocking
         self._outer = outer
-        self._line = Mutex(blocking)
-        self._holder: Reservation | None = None
+        self._inner_lock = Mutex(blocking)  # locked while `_holder` is set
+        self._holder: Reservation | None = None  # the reservation within this one that has the connection
         self._thread = threading.get_ident()
         self._task = None if blocking else asyncio.current_task()
-        self._is_over = False
-        self._waited = 0.0  # the longest time for which another task has waited
-        self.owner: object = None
-        self.tables: set[str] = set()
-        self.overtaken_on: set[str] = set()
-        self.is_exclusive = False
-        self.excludes_readers = False
-        self.was_passed = False
-        self.on_pass: Callable[[], None] | None = None
+        self._is_over = False  # whether `end` has been called
+        self._longest_wait = 0.0  # the most seconds for which another task has waited for it
+        self.owner: object = None  # the task or thread of its guest
+        self.tables: set[str] = set()  # the tables on which the guest relies
+        self.overtaken_tables: set[str] = set()  # the tables that another task has changed since
+        self.is_exclusive = False  # it has locks or settings, so a writer waits longer
+        self.excludes_readers = False  # a reader waits longer too
+        self.was_passed = False  # another task has stopped waiting for it
+        self.on_pass: Callable[[], None] | None = None  # called when a task that has passed it gets the connection
 
-    def take(self, only_reads: bool) -> Reservation:
-        """Wait for a reservation within this one."""
+    def reserve_nested(self, only_reads: bool) -> Reservation:
+        """Return a new reservation within this one, once the current holder has ended or may be passed."""
         waited = 0.0
         while True:
-            if self._outer is not None and self._outer._holder is not self:  # it has been given on
-                return self._outer.take(only_reads)
+            # This one has ended, or another has the connection now.
+            if self._outer is not None and self._outer._holder is not self:
+                return self._outer.reserve_nested(only_reads)
             holder = self._holder
-            if holder is not None and holder._lets_in(only_reads):
-                return holder.take(only_reads)
-            if self._line.acquire(PATIENCE):
+            if holder is not None and holder._allows_nested(only_reads):
+                return holder.reserve_nested(only_reads)
+            if self._inner_lock.acquire(PASS_AFTER_SECONDS):
                 if self._outer is None or self._outer._holder is self:
                     self._holder = Reservation(self._blocking, self)
                     return self._holder
-                self._line.release()
+                self._inner_lock.release()
             elif holder is not None and holder is self._holder:
-                waited += PATIENCE
-                holder._waited = max(holder._waited, waited)
+                waited += PASS_AFTER_SECONDS
+                holder._longest_wait = max(holder._longest_wait, waited)
             else:
                 waited = 0.0
 
-    def tell_passed(self) -> None:
+    def notify_passed(self) -> None:
         """Call `on_pass` of the other tasks' reservations that this one has passed."""
         for holder in self._overlapping():
             if holder.was_passed and holder.on_pass is not None and holder.owner != self.owner:
                 holder.on_pass()
 
-    def note_change(self, tables: Set[str]) -> None:
+    def record_change(self, tables: Set[str]) -> None:
         """Overtake the other tasks' reservations around and within this one, if they rely on these tables."""
         for holder in self._overlapping():
             if holder.owner == self.owner or not holder.tables:
                 continue
             is_concurrent = holder.was_passed or self.was_passed  # otherwise one has started the other
-            if is_concurrent and EVERYTHING in {*tables, *holder.tables}:
-                holder.overtaken_on |= tables
+            if is_concurrent and ALL_TABLES in {*tables, *holder.tables}:
+                holder.overtaken_tables |= tables
             else:
-                holder.overtaken_on |= (holder.tables & tables) - {EVERYTHING}
+                holder.overtaken_tables |= (holder.tables & tables) - {ALL_TABLES}
 
     def is_overtaken(self, only_reads: bool) -> bool:
-        """Return whether the owner must not go on. It may lock with one session, and write with another."""
-        own = [self, *(held for held in self._overlapping() if held.owner == self.owner and not held._is_over)]
-        return any(EVERYTHING in held.overtaken_on if only_reads else held.overtaken_on for held in own)
+        """Return whether the owner must not go on, because a table that it relies on has changed.
+
+        All of the owner's reservations count, because it may lock with one session, and write with another.
+        """
+        of_owner = [self, *(other for other in self._overlapping() if other.owner == self.owner and not other._is_over)]
+        return any(
+            ALL_TABLES in reservation.overtaken_tables if only_reads else reservation.overtaken_tables
+            for reservation in of_owner
+        )
 
     def _overlapping(self) -> Iterator[Reservation]:
+        """Yield the reservations around this one, and those within it."""
         outer = self._outer
         while outer is not None:
             yield outer
@@ -139,26 +142,29 @@ class Reservation:
             inner = inner._holder
 
     def end(self) -> None:
-        """Give the connection to the next in line, as soon as the reservation within it has ended too."""
+        """Give the connection to the next waiting task, as soon as the reservation within it has ended too."""
         self._is_over = True
         self.on_pass = None
         outer = self._outer
         if outer is None or self._holder is not None or outer._holder is not self:
             return
         outer._holder = None
-        outer._line.release()
+        outer._inner_lock.release()
         if outer._is_over:
             outer.end()
 
-    def _lets_in(self, only_reads: bool) -> bool:
+    def _allows_nested(self, only_reads: bool) -> bool:
+        """Return whether the caller may reserve within this reservation now. Set `was_passed` if it only passes it."""
         if self._is_of_caller():  # it has taken the reservation in a copy of its context
             return True
         # Before Python 3.12, `wait_for` runs a statement in a task of its own.
         task_has_ended = self._task is not None and self._task.done()
-        is_disturbed = self.is_exclusive and not only_reads
-        if task_has_ended and not is_disturbed:
+        conflicts_with_locks = self.is_exclusive and not only_reads
+        if task_has_ended and not conflicts_with_locks:
             return True
-        may_pass = self._waited >= (PATIENCE_WITH_LOCKS if is_disturbed or self.excludes_readers else PATIENCE)
+        may_pass = self._longest_wait >= (
+            PASS_LOCKS_AFTER_SECONDS if conflicts_with_locks or self.excludes_readers else PASS_AFTER_SECONDS
+        )
         self.was_passed |= may_pass
         return may_pass
 

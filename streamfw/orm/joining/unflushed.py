@@ -1,4 +1,4 @@
-"""Discards the changes that a failed call has left in a session without flushing them.
+"""Discards the changes that a failed call of a handler has left in a joined session without flushing them.
 
 Such a session has no connection, so no rollback reaches it, and its next commit would store the changes. It may also
 hold changes of earlier messages, which must stay. So ``rollback()`` and ``expunge_all()`` would discard too much.
@@ -28,7 +28,7 @@ def has_changes(session: Session) -> bool:
 
 
 class UnflushedChanges:
-    """Tells the changes of one call from those that the session had before. Only objects of `dialect` count.
+    """Distinguishes the changes of one call from those that the session had before. Only objects of `dialect` count.
 
     `call` and `position` are the ledger's positions of the call, and of its first use of the session.
     """
@@ -44,34 +44,34 @@ class UnflushedChanges:
         for state in map(instance_state, session.dirty):
             self._changed_before[state] = _changed_values(state)
 
-    def note_attach(self, state: _State) -> None:
-        """Note an object that is about to enter the session. A detached one may bring earlier changes."""
+    def record_attach(self, state: _State) -> None:
+        """Record an object that is about to enter the session. A detached one may bring earlier changes."""
         if state.key is None:
             self._added.add(state)
         elif state.modified:
             self._changed_before[state] = _changed_values(state)
 
-    def has_any_of_ours(self, session: Session) -> bool:
+    def has_joined_changes(self, session: Session) -> bool:
         """Return whether the session has an unflushed change for the joined engine, from any call."""
         changed = (*session.new, *session.dirty, *session.deleted)
-        return any(self._is_ours(session, instance_state(instance)) for instance in changed)
+        return any(self._uses_joined_engine(session, instance_state(instance)) for instance in changed)
 
     def revert_stored_objects(self, session: Session) -> None:
-        """Take back the call's deletions, and its changes of objects that have a row."""
+        """Undo the call's deletions, and its changes of objects that have a row."""
         for state in map(instance_state, session.deleted):
-            if state not in self._deleted_before and self._is_ours(session, state):
+            if state not in self._deleted_before and self._uses_joined_engine(session, state):
                 private.undelete(session, state)
         for state in map(instance_state, session.dirty):
-            if self._is_ours(session, state):
+            if self._uses_joined_engine(session, state):
                 _revert(session, state, self._changed_before.get(state, {}))
 
     def expunge_new_objects(self, session: Session) -> None:
-        """Take back the call's additions."""
+        """Expunge the objects that the call has added."""
         for state in list(self._added):
-            if state.pending and state.session is session and self._is_ours(session, state):
-                private.expunge_alone(session, state)
+            if state.pending and state.session is session and self._uses_joined_engine(session, state):
+                private.expunge_without_cascade(session, state)
 
-    def _is_ours(self, session: Session, state: _State) -> bool:
+    def _uses_joined_engine(self, session: Session, state: _State) -> bool:
         """Return whether the session would write the object through the joined engine."""
         try:
             return session.get_bind(state.mapper).dialect is self._dialect
@@ -80,7 +80,10 @@ class UnflushedChanges:
 
 
 def end_empty_transaction(session: Session) -> None:
-    """Let the next change begin a transaction again. Nothing else tells that a call changes an attribute."""
+    """Close a transaction that began automatically and has no changes, so that the next change begins a new one.
+
+    No other event shows that a call changes an attribute.
+    """
     transaction = session.get_transaction()
     if transaction is None or has_changes(session) or session.in_nested_transaction():
         return
@@ -95,6 +98,7 @@ def _changed_values(state: _State) -> dict[str, object]:
 
 
 def _revert(session: Session, state: _State, earlier_changes: dict[str, object]) -> None:
+    """Undo an object's unflushed changes, except for the `earlier_changes` of other calls."""
     for name in list(state.committed_state):
         if name not in earlier_changes:
             _revert_to_row(session, state, name)
@@ -105,14 +109,17 @@ def _revert(session: Session, state: _State, earlier_changes: dict[str, object])
 
 
 def _revert_to_row(session: Session, state: _State, name: str) -> None:
-    """Prefer the loaded value to an expiry, because async code cannot read an expired attribute."""
+    """Give an attribute back the value that it was loaded with.
+
+    That is better than an expiry, because async code cannot read an expired attribute.
+    """
     loaded = state.committed_state[name]
     relationship = state.mapper.relationships.get(name)
     is_collection = relationship is not None and relationship.uselist
     if is_collection and not (isinstance(loaded, list) and name in state.dict):  # not loaded, or write-only
         session.expire(state.object, [name])
     elif is_collection:
-        _refill(state, name, loaded)
+        _restore_collection(state, name, loaded)
     elif not isinstance(loaded, LoaderCallableStatus):
         set_committed_value(state.object, name, loaded)
     elif relationship is not None or not _was_changed_in_place(state, name):
@@ -120,7 +127,7 @@ def _revert_to_row(session: Session, state: _State, name: str) -> None:
         del state.committed_state[name]
 
 
-def _refill(state: _State, name: str, loaded: list[object]) -> None:
+def _restore_collection(state: _State, name: str, loaded: list[object]) -> None:
     """Restore a collection in place, because the program may hold it in a variable."""
     collection = collection_adapter(state.dict[name])
     collection.clear_without_event()
@@ -129,5 +136,5 @@ def _refill(state: _State, name: str, loaded: list[object]) -> None:
 
 
 def _was_changed_in_place(state: _State, name: str) -> bool:
-    """Return whether a column's loaded value is gone, as after a change inside JSON. It cannot be taken back."""
+    """Return whether a column's loaded value is gone, as after a change inside JSON. It cannot be undone."""
     return name not in state.expired_attributes and not isinstance(state.dict.get(name), Hashable)

@@ -19,7 +19,7 @@ errors show no password).
 
 There are three levels. `SourceConformance` uses connections and sources directly. Start with it, because its failures
 are closest to their cause. `AppConformance` runs handlers in an `App`. `PromiseConformance` starts, stops and kills
-processes, and holds the broker to each promise that it has not excepted. `BrokerConformance` is all three.
+processes, and checks each promise from which the broker declares no exemption. `BrokerConformance` is all three.
 
 If a broker declares that it lacks something, a test checks what the contract says for that case: it is refused, or the
 runtime provides it. A test of the missing feature itself then ends as skipped, and ``pytest -rs`` shows the reason.
@@ -105,7 +105,7 @@ class StoreConformance(ContractsConformance, JournalConformance, JobStoreConform
 class PromiseConformance(
     CrashPromises, LeasePromises, PublishPromises, WaitingPromises, SharingPromises, OutcomePromises
 ):
-    """Tests of the promises in processes that are stopped and killed, for a broker that declares its exceptions.
+    """Tests of the promises in processes that are stopped and killed, for a broker that declares its exemptions.
 
     A class may set `takeover`, and override `factory` and `refusing`.
     """

@@ -1,4 +1,9 @@
-"""The status of queues, and a look at waiting messages."""
+"""Conformance tests of `Administration`: the status of queues, and peeking at waiting messages. Also of
+``strict_names``.
+
+`ConformanceKit.member` opens a connection and a source, like one process of a group. `needs` skips the rest of a test
+if the broker lacks a feature.
+"""
 
 from __future__ import annotations
 
@@ -14,57 +19,66 @@ from ._kit import ConformanceKit, ids, needs, numbered
 
 
 class AdministrationConformance(ConformanceKit):
+    """Tests of ``queues`` and ``peek``. A broker may lack either."""
+
     async def test_what_waits_for_a_group_can_be_counted_and_seen(self, broker: Broker, name: str) -> None:
         subscription = Subscription(name, dead_letter=f"{name}.dead")
         async with self.member(broker, name, dead_letter=f"{name}.dead") as member:
             await member.close()  # the group stays registered
-            sent = await member.send(name, *numbered(3), key="one")
-            status = await _status(member.connection, subscription)
+            sent_ids = await member.send(name, *numbered(3), key="one")
+            status = await _queue_status(member.connection, subscription)
             if status is not None:
                 assert status.waiting == 3
                 assert not status.in_work
                 assert not status.consumers
                 assert status.oldest is None or 0 <= status.oldest < 3600
             try:
-                seen = await Administration.of(member.connection).peek(subscription, 2)
+                peeked = await Administration.of(member.connection).peek(subscription, 2)
             except Unsupported:
                 needs(status is not None, "status and no peek")
             else:
-                assert [(message.message_id, message.body) for message in seen] == [(sent[0], b"0"), (sent[1], b"1")]
+                assert [(message.message_id, message.body) for message in peeked] == [
+                    (sent_ids[0], b"0"),
+                    (sent_ids[1], b"1"),
+                ]
                 assert len(await Administration.of(member.connection).peek(subscription)) == 3
                 assert list(await Administration.of(member.connection).peek(Subscription(f"{name}.nothing"))) == []
             async with self.member(self.another(broker), name, dead_letter=f"{name}.dead") as reader:
                 taken = await reader.take(3)
-                assert sorted(ids(taken)) == sorted(sent), "looking takes nothing away"
+                assert sorted(ids(taken)) == sorted(sent_ids), "looking takes nothing away"
                 await reader.acknowledge(taken)
                 await reader.flush()
-                status = await _status(reader.connection, subscription)
+                status = await _queue_status(reader.connection, subscription)
                 assert status is None or status.waiting == 0
 
 
 class StrictNamesConformance(AppKit):
+    """Tests of ``App(strict_names=True)``, which refuses a publish to a name without a subscriber."""
+
     async def test_strict_names_refuse_a_name_that_nobody_reads(self, broker: Broker, name: str) -> None:
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name)
         async def see(number: int) -> None:
-            seen.append(number)
+            handled.append(number)
 
         app = self.app(broker, see, strict_names=True)
         async with app.running():
             with pytest.raises(Unroutable):
                 await app.publish(f"{name}.misspelt", 1)
-            many = await app.publish_many(f"{name}.misspelt", [1, 2])
-            assert [type(answer) for answer in many] == [Unroutable, Unroutable]
+            results = await app.publish_many(f"{name}.misspelt", [1, 2])
+            assert [type(result) for result in results] == [Unroutable, Unroutable]
             await app.publish(name, 3)
-            await self.until(lambda: seen == [3], "a name with a subscriber works as ever")
+            await self.until(lambda: handled == [3], "a name with a subscriber works as ever")
 
 
-async def _status(connection: Connection, subscription: Subscription) -> QueueStatus | None:
-    """Return the status of this subscription's queue. None: the broker has none."""
+async def _queue_status(connection: Connection, subscription: Subscription) -> QueueStatus | None:
+    """Return the status of this subscription's queue. Return None if the broker reports no status."""
     try:
-        found = await Administration.of(connection).queues([subscription])
+        statuses = await Administration.of(connection).queues([subscription])
     except Unsupported:
         return None
-    (mine,) = [one for one in found if (one.name, one.group) == (subscription.name, subscription.group)]
-    return mine
+    (own_status,) = [
+        status for status in statuses if (status.name, status.group) == (subscription.name, subscription.group)
+    ]
+    return own_status

@@ -1,4 +1,9 @@
-"""Handlers in an app: distribution, order, and draining."""
+"""Conformance tests of handlers in an `App`: delivery, work sharing, ordering, delays, transactions and draining.
+
+Each test runs real apps on the broker under test. A second app on ``self.another(broker)`` plays a second process.
+`AppKit.until` waits for a condition, and `AppKit.still` asserts that no further message arrives. `needs` skips the rest
+of a test if the broker lacks a feature.
+"""
 
 from __future__ import annotations
 
@@ -14,129 +19,137 @@ from streamfw.errors import BuildError, NotRunning, PartialFailure, Rejected
 from streamfw.message import Message
 from streamfw.vocabulary.declaration import Batch, subscriber
 
-from ._app_kit import AT_ONCE, AppKit
+from ._app_kit import FAST_BACKOFF, AppKit
 from ._kit import needs
 
-Handled = list[tuple[str | None, int]]
+HandledMessages = list[tuple[str | None, int]]  # the key and the number of each
 
 
 class AppDeliveryConformance(AppKit):
+    """Tests that published messages reach their handlers, in the promised order and number."""
+
     async def test_a_handler_gets_what_the_app_published(self, broker: Broker, name: str) -> None:
-        seen: list[Message] = []
+        handled: list[Message] = []
 
         @subscriber(name)
         async def handle(message: Message, body: dict[str, int]) -> None:
             assert body == {"id": 1}
-            seen.append(message)
+            handled.append(message)
 
         app = self.app(broker, handle)
         async with app.running():
-            published = await app.publish(
+            message_id = await app.publish(
                 name, {"id": 1}, key="k", headers={"tenant": b"\xff"}, correlation_id="c", reply_to="r"
             )
-            await self.until(lambda: seen, "the handler is called")
+            await self.until(lambda: handled, "the handler is called")
             assert app.health().ok
-        (message,) = seen
-        assert (message.message_id, message.key, message.name) == (published, "k", name)
+        (message,) = handled
+        assert (message.message_id, message.key, message.name) == (message_id, "k", name)
         assert message.headers.raw("tenant") == b"\xff"
         assert (message.correlation_id, message.reply_to, message.attempt) == ("c", "r", 1)
         with pytest.raises(NotRunning):
             await app.publish(name, {"id": 2})
 
     async def test_two_processes_of_a_group_share_the_work(self, broker: Broker, name: str) -> None:
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name, workers=4)
         async def handle(number: int) -> None:
             await asyncio.sleep(0.001)
-            seen.append(number)
+            handled.append(number)
 
         first = self.app(broker, handle)
         second = self.app(self.another(broker), handle)
         async with first.running(), second.running():
             for number in range(100):
                 await first.publish(name, number, key=f"key-{number}")
-            await self.until(lambda: len(seen) >= 100, "all are handled")
-            await self.still(seen, 100)
-        assert sorted(seen) == list(range(100))
+            await self.until(lambda: len(handled) >= 100, "all are handled")
+            await self.still(handled, 100)
+        assert sorted(handled) == list(range(100))
 
     async def test_slow_messages_do_not_wait_where_others_are_idle(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """As many handlers run as three processes have workers, whichever process fetched the messages. A partition of
-        a log belongs to one process."""
+        """Three processes with two workers each run six handlers at once, whichever process fetched the messages.
+
+        Brokers that store positions are skipped, because a partition of a log belongs to one process.
+        """
         if capabilities.settlement == "positional":
             pytest.skip("the broker stores positions, so its processes cannot share single messages")
         running: list[int] = []
-        all_run = asyncio.Event()
+        all_running = asyncio.Event()
 
         @subscriber(name, workers=2)
         async def slow(number: int) -> None:
             running.append(number)
             if len(running) == 6:
-                all_run.set()
-            await all_run.wait()
+                all_running.set()
+            await all_running.wait()
 
-        apps = [self.app(one, slow) for one in (broker, self.another(broker), self.another(broker))]
+        apps = [
+            self.app(process_broker, slow) for process_broker in (broker, self.another(broker), self.another(broker))
+        ]
         async with contextlib.AsyncExitStack() as stack:
             for app in apps:
                 await stack.enter_async_context(app.running())
             await asyncio.gather(*(apps[0].publish(name, number) for number in range(6)))
-            await self.until(all_run.is_set, "six workers run six messages")
+            await self.until(all_running.is_set, "six workers run six messages")
 
     async def test_a_busy_key_does_not_keep_idle_workers_from_other_keys(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
         needs("key" in capabilities.ordered_by, "order by key")
-        others: list[int] = []
-        go_on = asyncio.Event()
+        handled_of_other_keys: list[int] = []
+        may_finish = asyncio.Event()
 
         @subscriber(name, workers=4, ordered_by="key")
         async def handle(number: int) -> None:
             if number == 0:
-                await go_on.wait()
+                await may_finish.wait()
             elif number >= 300:
-                others.append(number)
+                handled_of_other_keys.append(number)
 
         app = self.app(broker, handle)
         async with app.running():
             for number in range(310):
                 await app.publish(name, number, key="busy" if number < 300 else f"key-{number}")
-            await self.until(lambda: len(others) == 10, "all other keys are handled")
-            go_on.set()
+            await self.until(lambda: len(handled_of_other_keys) == 10, "all other keys are handled")
+            may_finish.set()
 
     async def test_every_group_handles_every_message(self, broker: Broker, name: str) -> None:
-        seen: dict[str, list[int]] = {"shop": [], "audit": []}
+        handled: dict[str, list[int]] = {"shop": [], "audit": []}
 
         @subscriber(name)
         async def ship(number: int) -> None:
-            seen["shop"].append(number)
+            handled["shop"].append(number)
 
         @subscriber(name, group="audit")
         async def audit(number: int) -> None:
-            seen["audit"].append(number)
+            handled["audit"].append(number)
 
         app = self.app(broker, ship, audit)
         async with app.running():
             for number in range(20):
                 await app.publish(name, number, key="one")
-            await self.until(lambda: all(len(numbers) >= 20 for numbers in seen.values()), "both have all")
-        assert seen == {"shop": list(range(20)), "audit": list(range(20))}
+            await self.until(lambda: all(len(numbers) >= 20 for numbers in handled.values()), "both have all")
+        assert handled == {"shop": list(range(20)), "audit": list(range(20))}
 
     @pytest.mark.parametrize("order", ["key", "partition"])
     async def test_order_over_workers_processes_and_failures(
         self, broker: Broker, name: str, capabilities: Capabilities, order: Order
     ) -> None:
-        """3 keys, 8 workers in each of two processes, and one message that fails twice. Or the build refuses the
-        order."""
-        handled: Handled = []
-        failures: list[int] = []
+        """Order holds with 3 keys, 8 workers in each of two processes, and one message that fails twice.
 
-        @subscriber(name, workers=8, ordered_by=order, attempts=5, backoff=AT_ONCE)
+        If the broker lacks this ordering, the build must refuse it.
+        """
+        handled: HandledMessages = []
+        failed_attempts: list[int] = []
+
+        @subscriber(name, workers=8, ordered_by=order, attempts=5, backoff=FAST_BACKOFF)
         async def handle(number: int, message: Message) -> None:
             await asyncio.sleep(0.001 * (number % 3))
-            if number == 40 and len(failures) < 2:
-                failures.append(message.attempt)
+            if number == 40 and len(failed_attempts) < 2:
+                failed_attempts.append(message.attempt)
                 raise ValueError("fails twice")
             handled.append((message.key, number))
 
@@ -154,15 +167,15 @@ class AppDeliveryConformance(AppKit):
                 await first.publish(name, number, key=f"key-{number % 3}")
             await self.until(lambda: len(handled) >= 90, "all are handled")
             await self.still(handled, 90)
-        assert failures == [1, 2]
+        assert failed_attempts == [1, 2]
         for key in range(3):
-            assert [number for k, number in handled if k == f"key-{key}"] == list(range(key, 90, 3))
+            assert [number for handled_key, number in handled if handled_key == f"key-{key}"] == list(range(key, 90, 3))
 
     async def test_a_batch_is_never_larger_than_asked(self, broker: Broker, name: str) -> None:
         batches: list[list[int]] = []
         failed: list[int] = []
 
-        @subscriber(name, batch=Batch(16, wait=0.01), workers=2, attempts=5, backoff=AT_ONCE)
+        @subscriber(name, batch=Batch(16, wait=0.01), workers=2, attempts=5, backoff=FAST_BACKOFF)
         async def handle(numbers: list[int]) -> None:
             batches.append(numbers)
             if 5 in numbers and not failed:
@@ -177,7 +190,7 @@ class AppDeliveryConformance(AppKit):
         assert sorted(number for batch in batches for number in batch) == sorted([*range(100), 5])
 
     async def test_a_drain_loses_nothing(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        """An app ends while it works. The next one does the rest, and repeats nothing that was done."""
+        """An app stops while it works. The next one does the rest, and repeats nothing that was done."""
         handled: list[int] = []
 
         @subscriber(name, workers=4)
@@ -190,22 +203,22 @@ class AppDeliveryConformance(AppKit):
             for number in range(200):
                 await app.publish(name, number, key=f"key-{number % 10}")
             await self.until(lambda: len(handled) >= 40, "some are handled")
-        before = list(handled)
+        handled_by_first = list(handled)
         async with self.app(self.another(broker), handle).running():
             await self.until(lambda: set(handled) >= set(range(200)), "the next process handles the rest")
-        again = len(handled) - 200
-        # A position says nothing about settled messages behind the first open one.
-        assert again == 0 if capabilities.settlement != "positional" else again <= len(before)
+        duplicates = len(handled) - 200
+        # A committed position does not cover the settled messages behind the first unsettled one, so they may repeat.
+        assert duplicates == 0 if capabilities.settlement != "positional" else duplicates <= len(handled_by_first)
 
     async def test_a_cancelled_handler_settles_nothing(self, broker: Broker, name: str) -> None:
         """A handler that does not finish in time is cancelled. Its message is neither acknowledged nor counted as
         failed."""
-        begun: list[int] = []
+        started: list[int] = []
         attempts: list[int] = []
 
         @subscriber(name, attempts=1)
         async def hang(message: Message) -> None:
-            begun.append(message.attempt)
+            started.append(message.attempt)
             await asyncio.Event().wait()
 
         @subscriber(name, attempts=1)
@@ -215,12 +228,13 @@ class AppDeliveryConformance(AppKit):
         app = self.app(broker, hang, drain_timeout=0.1)
         async with app.running():
             await app.publish(name, 1)
-            await self.until(lambda: begun, "the handler hangs")
+            await self.until(lambda: started, "the handler hangs")
         async with self.app(self.another(broker), handle).running():
             await self.until(lambda: attempts, "it comes back")
-        assert (begun, attempts) == ([1], [1])
+        assert (started, attempts) == ([1], [1])
 
     async def test_an_app_survives_a_cut(self, broker: Broker, name: str) -> None:
+        """All messages are handled although every connection breaks midway, and the app becomes healthy again."""
         handled: list[int] = []
 
         @subscriber(name, workers=4)
@@ -234,7 +248,7 @@ class AppDeliveryConformance(AppKit):
                 await app.publish(name, number, key=f"key-{number % 10}")
             await self.until(lambda: len(handled) >= 20, "some are handled")
             was_cut = await self.interrupt(broker)
-            self.patience += 60  # rows of a claim whose answer was cut off come back when their lease ends
+            self.patience += 60  # rows of a claim whose reply was cut off come back when their lease expires
             await self.until(lambda: set(handled) >= set(range(100)), "all are handled in spite of the cut")
             await self.until(lambda: app.health().ok, "the app is well again")
         needs(was_cut, "hook `interrupt` in its suite, so no connection was broken")
@@ -247,62 +261,64 @@ class AppDeliveryConformance(AppKit):
             received.append((number, message.key))
 
         async with self.app(broker, handle).running() as app:
-            payloads = [*range(250), object(), 250]
-            answers = await app.publish_many(name, payloads, key_of=lambda n: f"k{hash(n) % 7}")
-            assert [type(answer) for answer in answers] == [*[str] * 250, Rejected, str]
-            assert len({answer for answer in answers if isinstance(answer, str)}) == 251
+            payloads = [*range(250), object(), 250]  # the `object()` cannot be encoded
+            results = await app.publish_many(name, payloads, key_of=lambda n: f"k{hash(n) % 7}")
+            assert [type(result) for result in results] == [*[str] * 250, Rejected, str]
+            assert len({result for result in results if isinstance(result, str)}) == 251
             await self.until(lambda: len(received) >= 251, "all of them come")
         assert sorted(received) == [(n, f"k{n % 7}") for n in range(251)]
 
     async def test_a_delayed_publish(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        handled: list[float] = []
+        handled_at: list[float] = []
 
         @subscriber(name)
         async def handle(number: int) -> None:
-            handled.append(time.monotonic())
+            handled_at.append(time.monotonic())
 
         app = self.app(broker, handle)
         async with app.running():
-            before = time.monotonic()
+            before_publish = time.monotonic()
             if capabilities.delay is None:
                 with pytest.raises(Rejected):
                     await app.publish(name, 1, delay=0.5)
-                await self.still(handled, 0)
+                await self.still(handled_at, 0)
                 pytest.skip("the broker has no delays")
             await app.publish(name, 1, delay=0.5)
-            after = time.monotonic()
-            await self.until(lambda: handled, "it comes")
-        assert handled[0] - before >= 0.5, "never early"
-        assert handled[0] - after <= 0.5 + capabilities.delay + self.grace, "nor much too late"
+            after_publish = time.monotonic()
+            await self.until(lambda: handled_at, "it comes")
+        assert handled_at[0] - before_publish >= 0.5, "never early"
+        assert handled_at[0] - after_publish <= 0.5 + capabilities.delay + self.grace, "nor much too late"
 
     async def test_messages_with_different_delays_that_are_published_together(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """None waits for the delay of another one."""
+        """No message waits for the delay of another one."""
         needs(capabilities.delay is not None, "delays")
         delays = (1.2, 0.0, 0.6, 0.0)
-        times: dict[int, float] = {}
+        handled_at: dict[int, float] = {}
 
         @subscriber(name)
         async def handle(number: int) -> None:
-            times[number] = time.monotonic()
+            handled_at[number] = time.monotonic()
 
         app = self.app(broker, handle)
         async with app.running():
-            before = time.monotonic()
+            before_publish = time.monotonic()
             await asyncio.gather(*(app.publish(name, n, delay=delay) for n, delay in enumerate(delays)))
-            after = time.monotonic()
-            await self.until(lambda: len(times) == len(delays), "all of them come")
+            after_publish = time.monotonic()
+            await self.until(lambda: len(handled_at) == len(delays), "all of them come")
         for number, delay in enumerate(delays):
-            assert times[number] - before >= delay, "never early"
-            assert times[number] - after <= delay + (capabilities.delay or 0.0) + self.grace, "nor much too late"
+            assert handled_at[number] - before_publish >= delay, "never early"
+            assert handled_at[number] - after_publish <= delay + (capabilities.delay or 0.0) + self.grace, (
+                "nor much too late"
+            )
 
     async def test_what_is_not_declared_is_refused_at_build(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """All mistakes are reported together, before any I/O."""
+        """Options that the broker's capabilities lack are mistakes. All are reported together, before any I/O."""
 
-        class Foreign:
+        class Foreign:  # a source object that no broker knows
             pass
 
         Foreign.name = name  # type: ignore[attr-defined]
@@ -312,23 +328,23 @@ class AppDeliveryConformance(AppKit):
 
         app = App(name="shop", brokers={"default": broker})
         app.subscriber(Foreign())(handle)
-        expected = 1
+        expected_errors = 1
         for order in ("key", "partition"):
             if order not in capabilities.ordered_by:
                 app.subscriber(f"{name}.{order}", ordered_by=order)(handle)
-                expected += 1
+                expected_errors += 1
         if not capabilities.transactions:
             app.subscriber(f"{name}.transactional", transactional=True)(handle)
-            expected += 1
+            expected_errors += 1
         with pytest.raises(ExceptionGroup) as caught:
             app.build()
-        assert len(caught.value.exceptions) == expected
+        assert len(caught.value.exceptions) == expected_errors
         assert all(isinstance(error, BuildError) for error in caught.value.exceptions)
 
     async def test_a_transactional_handler(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         attempts: list[int] = []
 
-        @subscriber(name, transactional=capabilities.transactions, attempts=3, backoff=AT_ONCE)
+        @subscriber(name, transactional=capabilities.transactions, attempts=3, backoff=FAST_BACKOFF)
         async def handle(message: Message) -> None:
             attempts.append(message.attempt)
             if len(attempts) == 1:
@@ -345,8 +361,10 @@ class AppDeliveryConformance(AppKit):
     async def test_tasks_that_outlive_their_handler_publish(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """A message is accepted and delivered, or refused. One that is published after the handler's transaction is
-        refused."""
+        """A task that a handler has started may publish. Its message is either accepted and delivered, or refused.
+
+        A message that is published after the handler's transaction has ended is refused.
+        """
         tasks: list[asyncio.Task[str]] = []
         handled = asyncio.Event()
         received = set[int]()
@@ -372,12 +390,12 @@ class AppDeliveryConformance(AppKit):
             await self.until(lambda: tasks, "it is handled")
             await self.until(lambda: app.snapshot().subscribers[0].counters["acked"], "it is committed")
             handled.set()
-            answers = await asyncio.gather(*tasks, return_exceptions=True)
-            accepted = {number for number, answer in enumerate(answers, 1) if isinstance(answer, str)}
+            results = await asyncio.gather(*tasks, return_exceptions=True)
+            accepted = {number for number, result in enumerate(results, 1) if isinstance(result, str)}
             await self.until(lambda: received >= accepted, "what was accepted is delivered")
             assert len(tasks) == 2, "the handler ran once"
         assert received == accepted
-        assert isinstance(answers[1], Rejected) is (capabilities.transactions and capabilities.publishing_transactions)
+        assert isinstance(results[1], Rejected) is (capabilities.transactions and capabilities.publishing_transactions)
 
     async def test_the_same_app_runs_again(self, broker: Broker, name: str) -> None:
         handled: list[int] = []
@@ -394,6 +412,9 @@ class AppDeliveryConformance(AppKit):
         assert handled == [0, 1]
 
     async def test_an_error_in_the_body_still_drains(self, broker: Broker, name: str) -> None:
+        """An exception inside ``async with app.running()`` still stops the app gracefully, so no message is lost or
+        repeated.
+        """
         handled: list[int] = []
 
         @subscriber(name)
@@ -410,4 +431,4 @@ class AppDeliveryConformance(AppKit):
                 raise ZeroDivisionError
         async with self.app(self.another(broker), handle).running():
             await self.until(lambda: len(handled) >= 3, "the rest follows")
-        assert sorted(handled) == [0, 1, 2]  # without `ordered_by`, a message that was given back may be passed
+        assert sorted(handled) == [0, 1, 2]  # without `ordered_by`, a released message may be overtaken

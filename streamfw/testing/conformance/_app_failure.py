@@ -1,4 +1,9 @@
-"""Failing handlers in an app: attempts, retries and dead letters. Every broker behaves the same."""
+"""Conformance tests of failing handlers in an `App`: attempts, retries and dead letters. Every broker behaves the same.
+
+Most tests subscribe a handler `bury` to ``{name}.dead``, to collect the dead letters. An app on
+``self.another(broker)`` plays a second process. `AppKit.until` waits for a condition, and `AppKit.still` asserts that
+no further message arrives.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from streamfw.broker import Broker, Capabilities, Order
-from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
+from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
 from streamfw.contracts.logs import ONLY_FOR
 from streamfw.errors import TooLarge
 from streamfw.message import (
@@ -29,16 +34,19 @@ from streamfw.message import (
 from streamfw.outcome import Backoff, DeadLetter, Drop, Retry
 from streamfw.vocabulary.declaration import subscriber
 
-from ._app_kit import AT_ONCE, AppKit
+from ._app_kit import FAST_BACKOFF, AppKit
 from ._kit import errors_of, needs, outgoing
 
-WHERE = (ORIGIN_PARTITION, ORIGIN_OFFSET, ONLY_FOR, ROW, ROW_OF)  # only logs and a service's tables have them
-DETAILS = (ERROR_PLACE, TRACEBACK)  # a broker that makes its own letters may leave out `DeadLetter.details`
+# Only logs and a service's tables have them.
+LOCATION_HEADERS = (ORIGIN_PARTITION, ORIGIN_OFFSET, ONLY_FOR, ROW_HEADER, ROW_ORIGIN_HEADER)
+DETAIL_HEADERS = (ERROR_PLACE, TRACEBACK)  # a broker that makes its own dead letters may leave out `DeadLetter.details`
 
 
 class AppFailureConformance(AppKit):
+    """Tests of what happens to a message whose handler raises, or returns an outcome."""
+
     async def test_attempts_end_in_the_dead_letter(self, broker: Broker, name: str) -> None:
-        await self._attempts_end(broker, name, None)
+        await self._check_attempts_and_dead_letter(broker, name, None)
 
     async def test_attempts_in_an_order_end_in_the_dead_letter(
         self, broker: Broker, name: str, capabilities: Capabilities
@@ -46,32 +54,44 @@ class AppFailureConformance(AppKit):
         """A message of an ordered subscriber is retried in the process, and later ones wait."""
         needs(capabilities.ordered_by, "order")
         for order in sorted(capabilities.ordered_by):
-            await self._attempts_end(broker, f"{name}.{order}", order)
+            await self._check_attempts_and_dead_letter(broker, f"{name}.{order}", order)
 
-    async def _attempts_end(self, broker: Broker, name: str, order: Order | None) -> None:
+    async def _check_attempts_and_dead_letter(self, broker: Broker, name: str, order: Order | None) -> None:
+        """Check that a failing message gets three attempts, and then becomes one dead letter with the
+        standard headers.
+        """
         attempts: list[int] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
-        @subscriber(name, attempts=3, backoff=AT_ONCE, ordered_by=order)
+        @subscriber(name, attempts=3, backoff=FAST_BACKOFF, ordered_by=order)
         async def fail(message: Message) -> None:
             attempts.append(message.attempt)
             raise LookupError("no such item")
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, fail, bury)
         async with app.running():
-            published = await app.publish(name, {"id": 1}, key="k", headers={"tenant": b"acme", "raw": b"\xff"})
-            await self.until(lambda: letters, "the dead letter comes")
-            await self.still(letters, 1)
+            message_id = await app.publish(name, {"id": 1}, key="k", headers={"tenant": b"acme", "raw": b"\xff"})
+            await self.until(lambda: dead_letters, "the dead letter comes")
+            await self.still(dead_letters, 1)
         assert attempts == [1, 2, 3]
-        (letter,) = letters
-        assert (letter.body, letter.key, letter.message_id, letter.attempt) == (b'{"id":1}', "k", published, 1)
-        told = {header: value for header, value in letter.headers.pairs if header not in WHERE + DETAILS}
-        assert told.pop(LETTER_TO, None) in (None, letter.name.encode())  # a broker need not write it
-        assert told == {
+        (dead_letter,) = dead_letters
+        assert (dead_letter.body, dead_letter.key, dead_letter.message_id, dead_letter.attempt) == (
+            b'{"id":1}',
+            "k",
+            message_id,
+            1,
+        )
+        headers = {
+            header: value
+            for header, value in dead_letter.headers.pairs
+            if header not in LOCATION_HEADERS + DETAIL_HEADERS
+        }
+        assert headers.pop(LETTER_TO, None) in (None, dead_letter.name.encode())  # a broker need not write it
+        assert headers == {
             "tenant": b"acme",
             "raw": b"\xff",
             ERROR: b"LookupError: no such item",
@@ -84,17 +104,29 @@ class AppFailureConformance(AppKit):
     async def test_what_a_retry_of_a_key_holds_back(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """The later messages of its key, or none of them with ``retries_hold_key=False``. Then it has lost its
-        place."""
-        needs("key" in capabilities.ordered_by, "order by key")
-        assert await self._handled_around_a_retry(broker, f"{name}.holds", holds=True) == [b"0", b"1", b"2", b"3"]
-        assert await self._handled_around_a_retry(broker, f"{name}.passed", holds=False) == [b"1", b"2", b"3", b"0"]
+        """A retry holds back the later messages of its key.
 
-    async def _handled_around_a_retry(self, broker: Broker, name: str, holds: bool) -> list[bytes]:
+        With ``retries_hold_key=False`` it holds back none of them, and the retried message loses its position.
+        """
+        needs("key" in capabilities.ordered_by, "order by key")
+        assert await self._order_around_a_retry(broker, f"{name}.holds", retries_hold_key=True) == [
+            b"0",
+            b"1",
+            b"2",
+            b"3",
+        ]
+        assert await self._order_around_a_retry(broker, f"{name}.passed", retries_hold_key=False) == [
+            b"1",
+            b"2",
+            b"3",
+            b"0",
+        ]
+
+    async def _order_around_a_retry(self, broker: Broker, name: str, retries_hold_key: bool) -> list[bytes]:
         """Return the order in which four messages of one key are done, the first of which is retried twice."""
         done: list[bytes] = []
 
-        @subscriber(name, ordered_by="key", workers=4, retries_hold_key=holds)
+        @subscriber(name, ordered_by="key", workers=4, retries_hold_key=retries_hold_key)
         async def handle(message: Message) -> None:
             if message.body == b"0" and message.attempt < 3:
                 raise Retry(after=0.2)
@@ -108,10 +140,13 @@ class AppFailureConformance(AppKit):
     async def test_headers_as_large_as_can_be_cost_neither_a_retry_nor_the_dead_letter(
         self, broker: Broker, name: str
     ) -> None:
-        """With additional headers they may be too large to be published again. Then a dead letter leaves out some of
-        them and names them."""
+        """A message with the largest accepted headers is still retried and dead-lettered.
+
+        With additional headers it may be too large to be published again. Then its dead letter leaves out some headers
+        and names them.
+        """
         attempts: list[tuple[int, int]] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
         @subscriber(name)
         async def fail(message: Message) -> None:
@@ -120,11 +155,11 @@ class AppFailureConformance(AppKit):
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         size = 200_000
         async with self.app(broker, fail, bury).running() as app:
-            while True:
+            while True:  # shrink the header until the broker accepts it
                 try:
                     await app.publish(name, 1, headers={"tenant": b"acme", "large": bytes(size)})
                     break
@@ -132,19 +167,23 @@ class AppFailureConformance(AppKit):
                     if not error.headers_over:
                         raise
                     size -= error.headers_over
-            await self.until(lambda: letters, "the dead letter comes")
-            await self.still(letters, 1)
+            await self.until(lambda: dead_letters, "the dead letter comes")
+            await self.still(dead_letters, 1)
         assert attempts == [(1, size), (2, size)]
-        headers = letters[0].headers
-        assert (letters[0].body, headers["tenant"], headers[ERROR]) == (b"1", "acme", "broken")
+        headers = dead_letters[0].headers
+        assert (dead_letters[0].body, headers["tenant"], headers[ERROR]) == (b"1", "acme", "broken")
         assert headers.raw("large") == bytes(size) or headers[LEFT_OUT] == "large"
 
     async def test_a_handler_that_is_cancelled_by_itself_or_by_what_it_waits_for_has_failed(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """Without counting, it would be retried for ever. Only cancellations by the app leave a message unsettled."""
+        """Such a cancellation counts as an attempt, or else the message would be retried for ever.
+
+        Only cancellations by the app leave a message unsettled. The payload says what is cancelled: "itself" is the
+        handler's own task, "leaks" is a task that it awaits, and "well" is nothing.
+        """
         attempts: list[tuple[str, str, int]] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
         async def handle(message: Message, how: str) -> None:
             attempts.append((message.name, how, message.attempt))
@@ -156,120 +195,124 @@ class AppFailureConformance(AppKit):
                 task.cancel()
                 await (task if how == "leaks" else asyncio.sleep(60))
 
-        options: dict[str, Any] = {"attempts": 2, "backoff": AT_ONCE, "dead_letter": f"{name}.dead"}
+        options: dict[str, Any] = {"attempts": 2, "backoff": FAST_BACKOFF, "dead_letter": f"{name}.dead"}
         app = self.app(broker)
         app.subscriber(name, **options)(handle)
         app.subscriber(f"{name}.tx", transactional=capabilities.transactions, **options)(handle)
 
         @app.subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         names = (name, f"{name}.tx")
-        cancelled = ("itself", "leaks")
+        cancelling_modes = ("itself", "leaks")
         async with app.running():
-            for where in names:
-                for how in (*cancelled, "well"):
-                    await app.publish(where, how, key=how)
-            await self.until(lambda: len(letters) >= 4 and len(attempts) >= 10, "four end as dead letters, two well")
-            await self.still(letters, 4)
-        failed = [(where, how, attempt) for where in names for how in cancelled for attempt in (1, 2)]
-        assert sorted(attempts) == sorted([*failed, *((where, "well", 1) for where in names)])
-        assert {letter.headers[ERROR_TYPE] for letter in letters} == {"CancelledError"}
+            for topic in names:
+                for mode in (*cancelling_modes, "well"):
+                    await app.publish(topic, mode, key=mode)
+            await self.until(
+                lambda: len(dead_letters) >= 4 and len(attempts) >= 10, "four end as dead letters, two well"
+            )
+            await self.still(dead_letters, 4)
+        failed = [(topic, mode, attempt) for topic in names for mode in cancelling_modes for attempt in (1, 2)]
+        assert sorted(attempts) == sorted([*failed, *((topic, "well", 1) for topic in names)])
+        assert {dead_letter.headers[ERROR_TYPE] for dead_letter in dead_letters} == {"CancelledError"}
 
     async def test_what_cannot_be_decoded_is_put_aside_as_it_is(self, broker: Broker, name: str) -> None:
         handled: list[int] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
-        @subscriber(name, attempts=3, backoff=AT_ONCE)
+        @subscriber(name, attempts=3, backoff=FAST_BACKOFF)
         async def handle(number: int) -> None:
             handled.append(number)
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, handle, bury)
         async with app.running():
-            bad = outgoing(name, b"\xff\x00 not JSON", headers=Headers([("a", b"\x80")]))
+            not_json = outgoing(name, b"\xff\x00 not JSON", headers=Headers([("a", b"\x80")]))
             wrong_type = outgoing(name, b'"text"')
-            assert errors_of(await app.connection().publish([bad, outgoing(name, b"7"), wrong_type])) == []
-            await self.until(lambda: len(letters) >= 2 and handled, "two are put aside, one is handled")
+            assert errors_of(await app.connection().publish([not_json, outgoing(name, b"7"), wrong_type])) == []
+            await self.until(lambda: len(dead_letters) >= 2 and handled, "two are put aside, one is handled")
         assert handled == [7]
-        by_id = {letter.message_id: letter for letter in letters}
-        assert set(by_id) == {bad.message_id, wrong_type.message_id}
-        assert by_id[bad.message_id].body == bad.body, "its raw bytes"
-        assert by_id[bad.message_id].headers.raw("a") == b"\x80"
-        assert by_id[bad.message_id].headers[ORIGIN_ATTEMPT] == "1", "trying again would not help"
+        by_id = {dead_letter.message_id: dead_letter for dead_letter in dead_letters}
+        assert set(by_id) == {not_json.message_id, wrong_type.message_id}
+        assert by_id[not_json.message_id].body == not_json.body, "its raw bytes"
+        assert by_id[not_json.message_id].headers.raw("a") == b"\x80"
+        assert by_id[not_json.message_id].headers[ORIGIN_ATTEMPT] == "1", "trying again would not help"
 
     async def test_a_handler_that_asks_for_a_pause(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        times: list[float] = []
+        called_at: list[float] = []
 
         @subscriber(name, attempts=3)
         async def handle(message: Message) -> None:
-            times.append(time.monotonic())
+            called_at.append(time.monotonic())
             if message.attempt == 1:
                 raise Retry(after=0.6)
 
         app = self.app(broker, handle)
         async with app.running():
             await app.publish(name, 1)
-            await self.until(lambda: len(times) >= 2, "it is tried again")
-            await self.still(times, 2)
-        pause = times[1] - times[0]
-        assert pause >= 0.6, "never early"
-        assert pause <= 0.6 + (capabilities.delay or 0.0) + self.grace, "nor much too late"
+            await self.until(lambda: len(called_at) >= 2, "it is tried again")
+            await self.still(called_at, 2)
+        delay = called_at[1] - called_at[0]
+        assert delay >= 0.6, "never early"
+        assert delay <= 0.6 + (capabilities.delay or 0.0) + self.grace, "nor much too late"
 
     async def test_different_pauses_that_are_settled_together(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """No retry waits for the pause of another one."""
-        pauses = (1.2, 0.0, 0.6)
-        failed: dict[int, float] = {}
-        times: dict[int, float] = {}
-        all_began = asyncio.Event()
+        """No retry waits for the delay of another one."""
+        delays = (1.2, 0.0, 0.6)
+        failed_at: dict[int, float] = {}
+        retried_at: dict[int, float] = {}
+        all_started = asyncio.Event()
 
-        @subscriber(name, workers=len(pauses))
+        @subscriber(name, workers=len(delays))
         async def handle(number: int, message: Message) -> None:
             if message.attempt > 1:
-                times[number] = time.monotonic()
+                retried_at[number] = time.monotonic()
                 return
-            failed[number] = 0.0
-            if len(failed) == len(pauses):
-                all_began.set()
-            await all_began.wait()
-            failed[number] = time.monotonic()
-            raise Retry(after=pauses[number])
+            failed_at[number] = 0.0  # counts this handler as started
+            if len(failed_at) == len(delays):
+                all_started.set()
+            await all_started.wait()
+            failed_at[number] = time.monotonic()
+            raise Retry(after=delays[number])
 
         app = self.app(broker, handle)
         async with app.running():
-            await asyncio.gather(*(app.publish(name, number) for number in range(len(pauses))))
-            await self.until(lambda: len(times) == len(pauses), "all of them are tried again")
-        for number, pause in enumerate(pauses):
-            assert times[number] - failed[number] >= pause, "never early"
-            late = (capabilities.delay or 0.0) + self.grace
-            assert times[number] - failed[number] <= pause + late, "nor much too late"
+            await asyncio.gather(*(app.publish(name, number) for number in range(len(delays))))
+            await self.until(lambda: len(retried_at) == len(delays), "all of them are tried again")
+        for number, delay in enumerate(delays):
+            assert retried_at[number] - failed_at[number] >= delay, "never early"
+            tolerance = (capabilities.delay or 0.0) + self.grace
+            assert retried_at[number] - failed_at[number] <= delay + tolerance, "nor much too late"
 
     async def test_a_retry_that_is_not_counted_uses_no_attempt(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """In the process, and on the server if it has retries."""
-        for pause in sorted({0.0, capabilities.retry_after if capabilities.retry else 0.0}):
+        """``Retry(counted=False)`` uses no attempt, whether it waits in the process or, if it has retries, on the
+        server.
+        """
+        for delay in sorted({0.0, capabilities.retry_after if capabilities.retry else 0.0}):
             attempts: list[int] = []
 
-            def defer(pause: float = pause, attempts: list[int] = attempts) -> Callable[..., Any]:
-                @subscriber(f"{name}.{pause:g}", attempts=2)
+            def make_handler(delay: float = delay, attempts: list[int] = attempts) -> Callable[..., Any]:
+                @subscriber(f"{name}.{delay:g}", attempts=2)
                 async def handle(message: Message) -> None:
                     attempts.append(message.attempt)
                     if len(attempts) < 4:
-                        raise Retry(after=pause, counted=False)
+                        raise Retry(after=delay, counted=False)
                     if len(attempts) == 4:
-                        raise Retry(after=pause)
+                        raise Retry(after=delay)
 
                 return handle
 
-            async with self.app(broker, defer()).running() as app:
-                await app.publish(f"{name}.{pause:g}", 1)
+            async with self.app(broker, make_handler()).running() as app:
+                await app.publish(f"{name}.{delay:g}", 1)
                 await self.until(lambda: len(attempts) >= 5, "it is tried again")  # noqa: B023 - awaited at once
                 await self.still(attempts, 5)
             assert attempts == [1, 1, 1, 1, 2]
@@ -312,9 +355,12 @@ class AppFailureConformance(AppKit):
             await self.still(handled, 1)
 
     async def test_outcomes_by_value(self, broker: Broker, name: str) -> None:
-        """`Drop` discards and `DeadLetter` puts aside, returned or raised. Without an outcome, the message is done."""
+        """`Drop` discards a message and `DeadLetter` dead-letters it, whether returned or raised.
+
+        None acknowledges it.
+        """
         handled: list[int] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
         @subscriber(name)
         async def handle(number: int) -> object:
@@ -329,40 +375,40 @@ class AppFailureConformance(AppKit):
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, handle, bury)
         async with app.running():
             for number in range(5):
                 await app.publish(name, number, key="one")
-            await self.until(lambda: len(handled) >= 5 and len(letters) >= 2, "all are settled")
+            await self.until(lambda: len(handled) >= 5 and len(dead_letters) >= 2, "all are settled")
             await self.still(handled, 5)
-        assert sorted(letter.headers[ERROR] for letter in letters) == ["raised", "returned"]
-        assert sorted(letter.body for letter in letters) == [b"2", b"3"]
+        assert sorted(dead_letter.headers[ERROR] for dead_letter in dead_letters) == ["raised", "returned"]
+        assert sorted(dead_letter.body for dead_letter in dead_letters) == [b"2", b"3"]
 
     async def test_without_a_dead_letter_it_is_discarded(self, broker: Broker, name: str) -> None:
         attempts: list[int] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
-        @subscriber(name, attempts=2, backoff=AT_ONCE, dead_letter=None)
+        @subscriber(name, attempts=2, backoff=FAST_BACKOFF, dead_letter=None)
         async def fail(message: Message) -> None:
             attempts.append(message.attempt)
             raise ValueError("always")
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, fail, bury)
         async with app.running():
             await app.publish(name, 1)
             await self.until(lambda: len(attempts) >= 2, "it is tried twice")
-            await self.still(letters, 0)
+            await self.still(dead_letters, 0)
         assert attempts == [1, 2]
 
     async def test_a_dead_letter_that_nobody_subscribes_to_is_kept(self, broker: Broker, name: str) -> None:
         failed: list[Message] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
         @subscriber(name)
         async def fail(message: Message) -> None:
@@ -371,12 +417,12 @@ class AppFailureConformance(AppKit):
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, fail)
         async with app.running():
             await app.publish(name, 1)
             await self.until(lambda: failed, "it fails")
         async with self.app(self.another(broker), bury).running():
-            await self.until(lambda: letters, "whoever subscribes first gets it")
-        assert letters[0].headers[ERROR] == "later"
+            await self.until(lambda: dead_letters, "whoever subscribes first gets it")
+        assert dead_letters[0].headers[ERROR] == "later"

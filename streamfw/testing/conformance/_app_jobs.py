@@ -1,4 +1,8 @@
-"""Jobs: the contract of their store, and the subscribers of a broker with records."""
+"""Conformance tests of jobs: of the `JobStore` contract, and of apps that keep a record of each job.
+
+A `Record` stores the state of one job. Its positional arguments start with the key, the queue's name and the state. A
+*set* is a group of jobs, its members, whose records have the set's key as their `tag`.
+"""
 
 from __future__ import annotations
 
@@ -20,82 +24,104 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw.outcome import ACK, Drop, Retry
 from streamfw.vocabulary.declaration import subscriber
 
-from ._app_kit import AT_ONCE, AppKit
+from ._app_kit import FAST_BACKOFF, AppKit
 from ._kit import ConformanceKit, needs
 
 HOUR = 3600.0
 
 
 class JobStoreConformance(ConformanceKit):
+    """Tests of the `JobStore` contract, without an app."""
+
     async def test_the_first_end_of_a_record_stays(self, broker: Broker, name: str) -> None:
+        """Walk through the methods of the records.
+
+        Above all, no later write changes a job that has ended, except a requeue.
+        """
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
             records = JobStore.of(store).jobs()
-            a = f"{name}.a"
-            b = f"{name}.b"
-            assert set(await records.add([Record(a, name, "waiting", tag=name, keep=HOUR)] * 2)) == {a}
-            assert not await records.add([Record(a, name, "waiting", keep=HOUR)])
-            done = Record(a, name, "dead", 0, "shop", 2, "ü", b"1", b"\0", 12.5, keep=HOUR)
-            assert await records.put([Record(b, name, "retrying", keep=HOUR), done]) == {a: name, b: None}
-            (found,) = await records.read([a, f"{name}.unknown"])
-            assert (found.attempt, found.error, found.progress, found.value, found.started) == (
+            key_a = f"{name}.a"
+            key_b = f"{name}.b"
+            assert set(await records.add([Record(key_a, name, "waiting", tag=name, keep=HOUR)] * 2)) == {key_a}
+            assert not await records.add([Record(key_a, name, "waiting", keep=HOUR)])
+            dead_record = Record(key_a, name, "dead", 0, "shop", 2, "ü", b"1", b"\0", 12.5, keep=HOUR)
+            assert await records.put([Record(key_b, name, "retrying", keep=HOUR), dead_record]) == {
+                key_a: name,
+                key_b: None,
+            }
+            (stored,) = await records.read([key_a, f"{name}.unknown"])
+            assert (stored.attempt, stored.error, stored.progress, stored.value, stored.started) == (
                 2,
                 "ü",
                 b"1",
                 b"\0",
                 12.5,
             )
-            assert found.created <= found.changed
-            assert 0 <= found.age < HOUR
-            for late in (Record(a, name, "retrying"), Record(a, name, "cancelled"), Record(a, "other", "done", 1)):
-                assert not await records.put([late])
-            assert (await records.cancel(a), await records.cancel(b), await records.cancel(b)) == (False, True, False)
-            assert await records.put([Record(a, name, "retrying", 1, keep=HOUR)]), "a requeued job is open again"
-            assert not await records.put([done, Record(b, name, "done", keep=HOUR)])
-            assert await records.put([Record(b, name, "cancelled", keep=-1.0)])
+            assert stored.created <= stored.changed
+            assert 0 <= stored.age < HOUR
+            for late_write in (
+                Record(key_a, name, "retrying"),
+                Record(key_a, name, "cancelled"),
+                Record(key_a, "other", "done", 1),
+            ):
+                assert not await records.put([late_write])
+            assert (await records.cancel(key_a), await records.cancel(key_b), await records.cancel(key_b)) == (
+                False,
+                True,
+                False,
+            )
+            assert await records.put([Record(key_a, name, "retrying", 1, keep=HOUR)]), "a requeued job is open again"
+            assert not await records.put([dead_record, Record(key_b, name, "done", keep=HOUR)])
+            # A negative `keep` has expired already.
+            assert await records.put([Record(key_b, name, "cancelled", keep=-1.0)])
             while await records.prune(1000):
                 pass
-            assert [one.key for one in await records.read([a, b])] == [a]
+            assert [record.key for record in await records.read([key_a, key_b])] == [key_a]
             for key in ("c", "d"):
                 await records.add([Record(f"{name}.{key}", name, "waiting", tag=name, keep=HOUR)])
             assert await records.cancel(name, but=f"{name}.d")
-            assert await records.tagged(name) == {a: "retrying", f"{name}.c": "cancelled", f"{name}.d": "waiting"}
-            assert not await records.cancel(name, but=a), "later ones stay"
-            for of, state in (("other", "waiting"), (name, "cancelled")):
-                await records.cancel_one(f"{name}.d", of)
+            assert await records.tagged(name) == {key_a: "retrying", f"{name}.c": "cancelled", f"{name}.d": "waiting"}
+            assert not await records.cancel(name, but=key_a), "later ones stay"
+            for queue, state in (("other", "waiting"), (name, "cancelled")):
+                await records.cancel_one(f"{name}.d", queue)
                 assert (await records.tagged(name))[f"{name}.d"] == state
             claims = [await records.claim(Record(f"{name}.e", name, "done", tag=tag, keep=HOUR)) for tag in "xy"]
             assert claims == [("x", True), ("x", False)]
 
     async def test_input_and_history_stay_until_a_write_has_others(self, broker: Broker, name: str) -> None:
+        """A write without `input` or `history` keeps the stored ones."""
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
-            plain = JobStore.of(store).jobs()
-            a = f"{name}.a"
-            b = f"{name}.b"
+            plain_records = JobStore.of(store).jobs()
+            key_a = f"{name}.a"
+            key_b = f"{name}.b"
             try:
-                records = plain.detailed()
+                records = plain_records.detailed()
             except Unsupported:
                 pytest.skip("the broker has no detailed records")
 
             async def stored() -> dict[str, tuple[bytes | None, bytes | None]]:
-                return {one.key: (one.history, one.input) for one in await records.read_whole([a, b])}
+                return {
+                    record.key: (record.history, record.input) for record in await records.read_whole([key_a, key_b])
+                }
 
-            await records.add([Record(a, name, "waiting", keep=HOUR, history=b"[]", input=b"\0\xff")])
-            await plain.add([Record(b, name, "waiting", keep=HOUR)])
-            assert await stored() == {a: (b"[]", b"\0\xff"), b: (None, None)}
-            second = Record(b, name, "retrying", keep=HOUR, history=b"[2]", input=b"")
-            await records.put([Record(a, name, "retrying", keep=HOUR, history=b"[1]"), second])
-            await records.put([Record(a, name, "dead", keep=HOUR)])
-            await plain.put([Record(b, name, "done", started=1.0, keep=HOUR)])
-            assert await stored() == {a: (b"[1]", b"\0\xff"), b: (b"[2]", b"")}
-            assert [one.history for one in await records.read([a])] == [b"[1]"]
+            await records.add([Record(key_a, name, "waiting", keep=HOUR, history=b"[]", input=b"\0\xff")])
+            await plain_records.add([Record(key_b, name, "waiting", keep=HOUR)])
+            assert await stored() == {key_a: (b"[]", b"\0\xff"), key_b: (None, None)}
+            second = Record(key_b, name, "retrying", keep=HOUR, history=b"[2]", input=b"")
+            await records.put([Record(key_a, name, "retrying", keep=HOUR, history=b"[1]"), second])
+            await records.put([Record(key_a, name, "dead", keep=HOUR)])
+            await plain_records.put([Record(key_b, name, "done", started=1.0, keep=HOUR)])
+            assert await stored() == {key_a: (b"[1]", b"\0\xff"), key_b: (b"[2]", b"")}
+            assert [record.history for record in await records.read([key_a])] == [b"[1]"]
 
     async def test_a_set_is_closed_once_and_with_a_commit(self, broker: Broker, name: str) -> None:
+        """The records of members stay while their set is open. Only a committed `close` ends the set, and only once."""
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
             records = JobStore.of(store).jobs()
-            members = [f"{name}.{place}" for place in range(3)]
+            members = [f"{name}.{index}" for index in range(3)]
             await records.add([Record(name, name, "waiting", tag=f" {name}")])
             await records.add([Record(key, name, "waiting", tag=name) for key in members])
             await records.put([Record(key, name, "done", keep=-1.0) for key in members[:2]])
@@ -114,28 +140,31 @@ class JobStoreConformance(ConformanceKit):
             assert not await records.tagged(f" {name}")
             while await records.prune(1000):
                 pass
-            assert [one.key for one in await records.read([name, *members])] == members[2:]
+            assert [record.key for record in await records.read([name, *members])] == members[2:]
 
 
 class AppJobsConformance(AppKit):
-    """A broker that stores no records gets a store in memory."""
+    """Tests of jobs in an app. A broker that stores no records gets a store in memory."""
 
     def with_jobs(self, broker: Broker, jobs: Jobs, *handlers: Any) -> App:
+        """Return an app with these handlers and the component `jobs`."""
         if broker.offers(JobStore):
             return self.app(broker, *handlers, components=[jobs])
         brokers = {"default": broker, "db": MemoryBroker()}
         return App(*handlers, brokers=brokers, store="db", name="shop", drain_timeout=10.0, components=[jobs])
 
     async def job_is(self, jobs: Jobs, identity: str, state: str) -> Job:
+        """Wait until the job with the id `identity` has `state`, and return it."""
         async with asyncio.timeout(self.patience):
             while (job := await jobs.get(identity)) is None or job.state != state:  # noqa: ASYNC110 - a poll
                 await asyncio.sleep(0.01)
         return job
 
     async def test_a_set_ends_however_its_members_end(self, broker: Broker, name: str) -> None:
+        """A set's ``then=`` handler runs once, whether its members are done, dead, dropped or cancelled."""
         merged: list[Finished[str]] = []
 
-        @subscriber(name, attempts=2, backoff=AT_ONCE, workers=2)
+        @subscriber(name, attempts=2, backoff=FAST_BACKOFF, workers=2)
         async def work(number: int, progress: Progress) -> int:
             progress.report(number)
             if number == 1:
@@ -153,29 +182,29 @@ class AppJobsConformance(AppKit):
 
         jobs = Jobs(name, keep=timedelta(hours=1))
         async with self.with_jobs(broker, jobs, work, merge).running():
-            parts = await jobs.publish_all(name, [0, 1, 2, 3, "text", 5], then=f"{name}.merge", value="doc")
-            assert (await self.job_is(jobs, f"{parts}.3", "running")).progress == 3
-            assert await jobs.cancel(f"{parts}.3")
-            assert await jobs.result(parts, int, timeout=self.patience) == 50
-            whole = await self.job_is(jobs, parts, "done")
-            assert whole.members == {"done": 2, "dead": 2, "dropped": 1, "cancelled": 1}
+            set_id = await jobs.publish_all(name, [0, 1, 2, 3, "text", 5], then=f"{name}.merge", value="doc")
+            assert (await self.job_is(jobs, f"{set_id}.3", "running")).progress == 3
+            assert await jobs.cancel(f"{set_id}.3")
+            assert await jobs.result(set_id, int, timeout=self.patience) == 50
+            set_job = await self.job_is(jobs, set_id, "done")
+            assert set_job.members == {"done": 2, "dead": 2, "dropped": 1, "cancelled": 1}
             with pytest.raises(JobFailed, match=r"is dead: .*no paper") as failed:
-                await jobs.result(f"{parts}.1", int)
+                await jobs.result(f"{set_id}.1", int)
             assert failed.value.job.attempt == 2
-        ids = [f"{parts}.{place}" for place in range(6)]
-        assert merged == [Finished("doc", [ids[0], ids[5]], ids[1:5], parts)]
+        ids = [f"{set_id}.{index}" for index in range(6)]
+        assert merged == [Finished("doc", [ids[0], ids[5]], ids[1:5], set_id)]
 
     @pytest.mark.parametrize("second_runs", [False, True])
     async def test_a_replacement_cancels_the_jobs_that_it_removes(
         self, broker: Broker, name: str, second_runs: bool
     ) -> None:
         needs(broker.offers(UniqueMessages), "UniqueMessages")
-        may_end = {number: asyncio.Event() for number in (1, 2)}
+        may_finish = {number: asyncio.Event() for number in (1, 2)}
 
         @subscriber(name)
         async def work(number: int) -> None:
-            if number in may_end:
-                await may_end[number].wait()
+            if number in may_finish:
+                await may_finish[number].wait()
             if number == 1:
                 raise Retry(HOUR)
 
@@ -186,7 +215,7 @@ class AppJobsConformance(AppKit):
             await self.job_is(jobs, first, "running")
             delay = 0 if second_runs else HOUR
             second = (await app.publish_unique(name, 2, "u", if_waiting="replace", delay=delay)).message_id
-            may_end[1].set()
+            may_finish[1].set()
             await self.job_is(jobs, first, "retrying")
             await self.job_is(jobs, second, "running" if second_runs else "waiting")
             async with asyncio.timeout(self.patience):  # until the broker has the retry
@@ -194,20 +223,20 @@ class AppJobsConformance(AppKit):
                     await asyncio.sleep(0.01)
             third = (await app.publish_unique(name, 3, "u", if_waiting="replace")).message_id
             await self.job_is(jobs, first, "cancelled")
-            may_end[2].set()
+            may_finish[2].set()
             await self.job_is(jobs, second, "done" if second_runs else "cancelled")
             await self.job_is(jobs, third, "done")
 
     async def test_only_a_requeue_runs_an_ended_job_again(self, broker: Broker, name: str) -> None:
         needs(broker.offers(Administration), "Administration")
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name, attempts=1)
         async def work(number: int) -> int:
-            seen.append(number)
-            if seen == [1]:
+            handled.append(number)
+            if handled == [1]:
                 raise ValueError("not yet")
-            return len(seen)
+            return len(handled)
 
         jobs = Jobs(name)
         app = self.with_jobs(broker, jobs, work)
@@ -215,13 +244,13 @@ class AppJobsConformance(AppKit):
             first = await app.publish(name, 1)
             await self.job_is(jobs, first, "dead")
             try:
-                letters = await Administration.of(app.connection()).dead_letters(f"{name}.dead")
+                dead_letters = await Administration.of(app.connection()).dead_letters(f"{name}.dead")
             except Unsupported:
                 pytest.skip("the broker cannot requeue dead letters")
             async with asyncio.timeout(self.patience):
-                while not await letters.requeue():  # noqa: ASYNC110 - a poll
+                while not await dead_letters.requeue():  # noqa: ASYNC110 - a poll
                     await asyncio.sleep(0.05)
             await self.job_is(jobs, first, "done")
             await app.publish(name, 1, message_id=first)
             assert await jobs.result(await app.publish(name, 2), int, timeout=self.patience) == 3
-            assert (await jobs.result(first, int), seen) == (2, [1, 1, 2])
+            assert (await jobs.result(first, int), handled) == (2, [1, 1, 2])

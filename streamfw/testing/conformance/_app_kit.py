@@ -1,4 +1,4 @@
-"""Helpers for tests with an app."""
+"""The base class of the conformance tests that run handlers in an `App`."""
 
 from __future__ import annotations
 
@@ -13,23 +13,30 @@ from streamfw.outcome import Backoff
 
 from ._kit import ConformanceKit
 
-AT_ONCE = Backoff(first=0.01, factor=1, max=0.01, jitter=False)
-"""Retries without a noticeable pause."""
+FAST_BACKOFF = Backoff(first=0.01, factor=1, max=0.01, jitter=False)
+"""Retries without a noticeable delay."""
 
 
 class AppKit(ConformanceKit):
+    """Adds helpers to create an app, and to wait for the effects of its handlers."""
+
     def app(self, broker: Broker, *handlers: Callable[..., Any], **options: Any) -> App:
         """Return an app with these handlers on `broker`, with default options."""
         return App(*handlers, brokers={"default": broker}, **{"name": "shop", "drain_timeout": 10.0, **options})
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        """Wait for an effect of handlers. Fails with `what` and the condition's last value."""
+        """Wait until `condition` is true.
+
+        After `patience` seconds, fail with the text `what` and the condition's last value.
+        """
         deadline = time.monotonic() + self.patience
         while not (value := condition()):
             assert time.monotonic() < deadline, f"not within {self.patience} s: {what} ({value!r})"
             await asyncio.sleep(0.005)
 
     async def still(self, seen: list[Any], count: int) -> None:
-        """Assert that nothing changes for `quiet` seconds."""
+        """Wait `quiet` seconds, and assert that the list `seen` has `count` items, so that no further message
+        has come.
+        """
         await asyncio.sleep(self.quiet)
         assert len(seen) == count, f"{count} were expected and {len(seen)} came: {seen[count:]!r}"

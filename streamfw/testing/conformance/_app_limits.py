@@ -1,4 +1,4 @@
-"""Limits that hold over all processes of a group."""
+"""Conformance test of concurrency limits that hold over all processes of a group."""
 
 from __future__ import annotations
 
@@ -22,22 +22,23 @@ class AppLimitsConformance(AppKit):
     ) -> None:
         needs(broker.capabilities_of(Subscription(name)).limits, "limits over all processes")
         limits = {"group": Limit(3), "key": Limit(1, by="key")}
-        for kind in sorted(broker.capabilities_of(Subscription(name)).limits):
-            await self._keeps(broker, f"{name}.{kind}", limits[kind])
+        for scope in sorted(broker.capabilities_of(Subscription(name)).limits):
+            await self._check_limit(broker, f"{name}.{scope}", limits[scope])
 
-    async def _keeps(self, broker: Broker, name: str, limit: Limit) -> None:
+    async def _check_limit(self, broker: Broker, name: str, limit: Limit) -> None:
+        """Check that two apps together never run more handlers at once than `limit` allows."""
         running = Counter[str | None]()
-        most = Counter[str | None]()
-        seen: list[int] = []
+        peak = Counter[str | None]()
+        handled: list[int] = []
 
         @subscriber(name, workers=5, limit=limit)
         async def work(number: int, message: Message) -> None:
             key = message.key if limit.by else None
             running[key] += 1
-            most[key] = max(most[key], running[key])
+            peak[key] = max(peak[key], running[key])
             await asyncio.sleep(0.01)
             running[key] -= 1
-            seen.append(number)
+            handled.append(number)
 
         async with AsyncExitStack() as stack:
             first: App = await stack.enter_async_context(self.app(broker, work).running())
@@ -46,6 +47,6 @@ class AppLimitsConformance(AppKit):
             await stack.enter_async_context(self.app(self.another(broker), work).running())
             for number in range(30, 60):
                 await first.publish(name, number, key=f"key-{number % 3}")
-            await self.until(lambda: len(seen) >= 60, "all are handled")
-        assert sorted(seen) == list(range(60))
-        assert max(most.values()) <= limit.count
+            await self.until(lambda: len(handled) >= 60, "all are handled")
+        assert sorted(handled) == list(range(60))
+        assert max(peak.values()) <= limit.count

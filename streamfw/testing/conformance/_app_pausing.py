@@ -1,4 +1,7 @@
-"""Pausing and resuming a subscriber of a running app."""
+"""Conformance test of pausing and resuming a subscriber of a running app.
+
+An app on ``self.another(broker)`` plays a second process. `AppKit.still` asserts that no further message arrives.
+"""
 
 from __future__ import annotations
 
@@ -10,29 +13,29 @@ from ._app_kit import AppKit
 
 class AppPausingConformance(AppKit):
     async def test_a_paused_subscriber_leaves_its_messages_to_others(self, broker: Broker, name: str) -> None:
-        seen: list[tuple[str, int]] = []
+        handled: list[tuple[str, int]] = []
 
         @subscriber(name)
         async def see(number: int) -> None:
-            seen.append(("first", number))
+            handled.append(("first", number))
 
         @subscriber(name)
         async def see_too(number: int) -> None:
-            seen.append(("second", number))
+            handled.append(("second", number))
 
         first = self.app(broker, see)
         second = self.app(self.another(broker), see_too)
         async with first.running():
             await first.publish(name, 1)
-            await self.until(lambda: seen == [("first", 1)], "it works")
+            await self.until(lambda: handled == [("first", 1)], "it works")
             await first.pause(see)
             assert first.health().ok
             await first.publish(name, 2)
-            await self.still(seen, 1)
+            await self.still(handled, 1)
             async with second.running():
-                await self.until(lambda: seen[1:] == [("second", 2)], "another process has taken over")
+                await self.until(lambda: handled[1:] == [("second", 2)], "another process has taken over")
             await first.publish(name, 3)
-            await self.still(seen, 2)
+            await self.still(handled, 2)
             await first.resume("see")
-            await self.until(lambda: seen[2:] == [("first", 3)], "it goes on")
+            await self.until(lambda: handled[2:] == [("first", 3)], "it goes on")
             assert first.snapshot().subscribers[0].counters["fetched"] == 2

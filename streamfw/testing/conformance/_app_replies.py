@@ -1,4 +1,8 @@
-"""Requests and replies, on brokers that declare them. On others, a request is refused and nothing is sent."""
+"""Conformance tests of requests and replies. A broker that does not declare them refuses a request and sends nothing.
+
+The last two tests cover messages that the broker does not keep, and groups that are withdrawn. `AppKit.until` waits for
+a condition, and `AppKit.still` asserts that no further message arrives.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,16 @@ from ._kit import outgoing
 
 
 class AppRepliesConformance(AppKit):
+    """Tests of `App.request`, and of handlers whose return value is sent to ``reply_to``."""
+
     async def test_requests_in_flight_are_not_mixed_up(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name, workers=8)
         async def double(number: int) -> int:
-            seen.append(number)
+            handled.append(number)
             await asyncio.sleep(0.001 * (number % 5))
             return 2 * number
 
@@ -33,33 +39,33 @@ class AppRepliesConformance(AppKit):
             if not capabilities.replies:
                 with pytest.raises(Unsupported):
                     await app.request(name, 1, int, timeout=self.patience)
-                assert seen == [], "what could not be answered was not asked"
+                assert handled == [], "what could not be answered was not asked"
                 pytest.skip("the broker has no replies")
-            asked = (app.request(name, number, int, timeout=self.patience) for number in range(200))
-            assert await asyncio.gather(*asked) == [2 * number for number in range(200)]
+            requests = (app.request(name, number, int, timeout=self.patience) for number in range(200))
+            assert await asyncio.gather(*requests) == [2 * number for number in range(200)]
 
     async def test_a_late_reply_is_counted_and_delivered_to_nobody(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        go = asyncio.Event()
+        may_finish = asyncio.Event()
 
         @subscriber(name)
         async def slow(number: int) -> int:
-            await go.wait()
+            await may_finish.wait()
             return number
 
         app = self.app(broker, slow)
         async with app.running():
-            refusal = ReplyTimeout if capabilities.replies else Unsupported
-            with pytest.raises(refusal):
+            expected_error = ReplyTimeout if capabilities.replies else Unsupported
+            with pytest.raises(expected_error):
                 await app.request(name, 1, int, timeout=0.05)
-            go.set()
+            may_finish.set()
             if capabilities.replies:
                 await self.until(lambda: app.snapshot().brokers[0].late_replies == 1, "the late reply is counted")
                 assert await app.request(name, 2, int, timeout=self.patience) == 2
 
     async def test_a_reply_goes_only_where_the_handler_allows(self, broker: Broker, name: str) -> None:
-        seen: list[bytes] = []
+        replies: list[bytes] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"])
         async def double(number: int) -> int:
@@ -68,43 +74,43 @@ class AppRepliesConformance(AppKit):
         @subscriber(f"{name}.answers")
         async def answers(message: Message) -> None:
             assert message.correlation_id == "c"
-            seen.append(message.body)
+            replies.append(message.body)
 
         @subscriber(f"{name}.payments")
         async def payments(message: Message) -> None:
-            seen.append(b"it could write into any queue")
+            replies.append(b"it could write into any queue")
 
         app = self.app(broker, double, answers, payments)
         async with app.running():
             await app.publish(name, 1, reply_to=f"{name}.payments", correlation_id="c")
             await app.publish(name, 2, reply_to=f"{name}.answers", correlation_id="c")
-            await self.until(lambda: seen, "the allowed reply comes")
-            await self.still(seen, 1)
-        assert seen == [b"4"]
+            await self.until(lambda: replies, "the allowed reply comes")
+            await self.still(replies, 1)
+        assert replies == [b"4"]
 
     async def test_a_handler_that_returns_nothing_answers_with_null(self, broker: Broker, name: str) -> None:
-        answers: list[bytes] = []
+        replies: list[bytes] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"])
         async def silent(number: int) -> None: ...
 
         @subscriber(f"{name}.answers")
         async def answered(message: Message) -> None:
-            answers.append(message.body)
+            replies.append(message.body)
 
         app = self.app(broker, silent, answered)
         async with app.running():
             await app.publish(name, 1)
             await app.publish(name, 2, headers={"tenant": "acme"})
             await app.publish(name, 3, reply_to=f"{name}.answers")
-            await self.until(lambda: answers, "the reply comes")
-            await self.still(answers, 1)
-        assert answers == [b"null"]
+            await self.until(lambda: replies, "the reply comes")
+            await self.still(replies, 1)
+        assert replies == [b"null"]
 
     async def test_a_reply_that_can_never_be_sent_is_a_dead_letter(self, broker: Broker, name: str) -> None:
         """Retrying the handler would not help."""
         handled: list[int] = []
-        letters: list[Message] = []
+        dead_letters: list[Message] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"])
         async def unsayable(number: int) -> object:
@@ -113,20 +119,20 @@ class AppRepliesConformance(AppKit):
 
         @subscriber(f"{name}.dead")
         async def bury(message: Message) -> None:
-            letters.append(message)
+            dead_letters.append(message)
 
         app = self.app(broker, unsayable, bury)
         async with app.running():
             await app.publish(name, 1, reply_to=f"{name}.answers")
-            await self.until(lambda: letters, "the dead letter comes")
+            await self.until(lambda: dead_letters, "the dead letter comes")
         assert handled == [1]
-        assert letters[0].headers[ERROR_TYPE] == "Rejected"
-        assert "object has no encoding" in letters[0].headers[ERROR]
+        assert dead_letters[0].headers[ERROR_TYPE] == "Rejected"
+        assert "object has no encoding" in dead_letters[0].headers[ERROR]
 
     async def test_a_correlation_id_need_not_be_text(self, broker: Broker, name: str) -> None:
-        """It belongs to the sender, who gets it back unchanged."""
+        """A correlation id belongs to the sender, which gets it back unchanged."""
         handled: list[int] = []
-        answers: list[bytes | None] = []
+        replies: list[bytes | None] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"], attempts=1)
         async def double(number: int) -> int:
@@ -135,24 +141,27 @@ class AppRepliesConformance(AppKit):
 
         @subscriber(f"{name}.answers")
         async def answered(message: Message) -> None:
-            answers.append(message.headers.raw(CORRELATION_ID))
+            replies.append(message.headers.raw(CORRELATION_ID))
 
         app = self.app(broker, double, answered)
         async with app.running():
             await app.publish(name, 1, reply_to=f"{name}.answers", headers={CORRELATION_ID: b"\xff\x00"})
-            await self.until(lambda: answers, "the reply comes")
+            await self.until(lambda: replies, "the reply comes")
             assert app.snapshot().subscribers[0].counters["dead"] == 0
-        assert (handled, answers) == ([1], [b"\xff\x00"])
+        assert (handled, replies) == ([1], [b"\xff\x00"])
 
     async def test_what_nobody_keeps_is_unroutable_where_nobody_has_subscribed(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """A message to a name without a group is `Unroutable`, unless both the broker and the message say that it is
+        kept.
+        """
         async with broker.connect() as connection:
             message = outgoing(f"{name}.nobody", b"1")
             message.kept = not capabilities.replies  # replies are not kept; other brokers have none
-            answers = await connection.publish([message])
-            kept = capabilities.kept and message.kept
-            assert [type(error) for error in answers if error] == ([] if kept else [Unroutable])
+            errors = await connection.publish([message])
+            is_kept = capabilities.kept and message.kept
+            assert [type(error) for error in errors if error] == ([] if is_kept else [Unroutable])
 
     async def test_a_group_that_is_withdrawn_gets_nothing_more(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name, "stays"), self.member(broker, name, "goes"):
@@ -160,9 +169,9 @@ class AppRepliesConformance(AppKit):
         async with self.member(broker, name, "stays") as member:
             await member.send(name, b"1")
             try:
-                gone = await Administration.of(member.connection).withdraw(name, "goes")
+                removed_count = await Administration.of(member.connection).withdraw(name, "goes")
             except Unsupported:
                 pytest.skip("the broker cannot withdraw a group")
             assert await Administration.of(member.connection).withdraw(name, "goes") == 0, "twice is once"
-            assert gone in (1, None)
+            assert removed_count in (1, None)
             assert [delivery.body for delivery in await member.take(1)] == [b"1"], "other groups keep what they have"

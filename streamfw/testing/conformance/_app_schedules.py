@@ -1,4 +1,4 @@
-"""Periodic work, on brokers that store schedules. Others refuse it at build."""
+"""Conformance test of schedules (`every`). A broker that stores no schedules refuses them at build."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from ._app_kit import AppKit
 
 class AppSchedulesConformance(AppKit):
     async def test_several_processes_fire_once(self, broker: Broker, name: str) -> None:
-        seen: list[str] = []
+        """Two apps with the same schedule share its firings, because the store lets only one of them advance it."""
+        firings: list[str] = []
 
         @every(seconds=1, group=name)
         async def clean() -> None:
-            seen.append("clean")
+            firings.append("clean")
 
         first = self.app(broker, clean)
         second = self.app(self.another(broker), clean)
@@ -26,13 +27,15 @@ class AppSchedulesConformance(AppKit):
                 first.build()
             pytest.skip("the broker has no ScheduleStore")
         async with first.running(), second.running():
-            await self.until(lambda: len(seen) >= 3, "three firings")
+            await self.until(lambda: len(firings) >= 3, "three firings")
         async with broker.connect() as connection:
             schedule = first.snapshot().subscribers[0].subscription.name
             store = ScheduleStore.of(connection)
-            begun = await store.fired(schedule, 0.0)
-            assert not await store.fire(schedule, begun - 1, begun + 1, ()), "another process was faster"
-            assert await store.fired(schedule, 0.0) == begun
-        fetched = [app.snapshot().subscribers[0].subscription.name for app in (first, second)]
-        assert fetched == [schedule, schedule]
-        assert len(seen) <= 5, "not once per process"
+            last_fired_at = await store.fired(schedule, 0.0)
+            assert not await store.fire(schedule, last_fired_at - 1, last_fired_at + 1, ()), (
+                "another process was faster"
+            )
+            assert await store.fired(schedule, 0.0) == last_fired_at
+        schedule_names = [app.snapshot().subscribers[0].subscription.name for app in (first, second)]
+        assert schedule_names == [schedule, schedule]
+        assert len(firings) <= 5, "not once per process"

@@ -1,4 +1,8 @@
-"""A broker as the store of an inbox, an outbox, and transactions for other brokers. Others are refused at build."""
+"""Conformance tests of a broker as a store: for an inbox, an outbox, and the transactions of other brokers' handlers.
+
+If the broker lacks the contract for one of these, the build must refuse it, and the test then ends as skipped. A *mark*
+is the inbox's record that a message was handled.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,13 @@ from streamfw.inbox.inbox import Inbox, InboxMode
 from streamfw.memory.broker import MemoryBroker
 from streamfw.vocabulary.declaration import Batch, subscriber
 
-from ._app_kit import AT_ONCE, AppKit
+from ._app_kit import FAST_BACKOFF, AppKit
 from ._kit import needs
 
 
 class AppStoreConformance(AppKit):
+    """Tests in which the messages are in memory, and the broker under test is only the store."""
+
     def beside(self, broker: Broker, *handlers: Any, **options: Any) -> App:
         """Return an app on a memory broker, with `broker` as the store ``db``."""
         brokers = {"default": MemoryBroker(), "db": broker}
@@ -28,13 +34,13 @@ class AppStoreConformance(AppKit):
 
     @pytest.mark.parametrize("mode", ["transactional", "done", "claim"])
     async def test_the_inbox_handles_a_message_once(self, broker: Broker, name: str, mode: InboxMode) -> None:
-        seen: list[int] = []
+        handled: list[int] = []
         transactional = "db" if mode == "transactional" else False
 
-        @subscriber(name, transactional=transactional, attempts=3, backoff=AT_ONCE)
+        @subscriber(name, transactional=transactional, attempts=3, backoff=FAST_BACKOFF)
         async def see(number: int) -> None:
-            seen.append(number)
-            if seen.count(number) == 1 and number == 2:
+            handled.append(number)
+            if handled.count(number) == 1 and number == 2:
                 raise ValueError("not yet")
 
         inbox = Inbox("db", mode)
@@ -46,34 +52,34 @@ class AppStoreConformance(AppKit):
         async with app.running():
             for number in (1, 1, 2, 2, 3):
                 await app.publish(name, number, message_id=f"{name}-{number}")
-            await self.until(lambda: inbox.gauges()["duplicates"] == 2 and 3 in seen, "two were stopped")
-            assert sorted(seen) == [1, 2, 2, 3], "a failure is no duplicate"
+            await self.until(lambda: inbox.gauges()["duplicates"] == 2 and 3 in handled, "two were stopped")
+            assert sorted(handled) == [1, 2, 2, 3], "a failure is no duplicate"
         async with app.running():  # the marks survive the process
             await app.publish(name, 1, message_id=f"{name}-1")
             await self.until(lambda: inbox.gauges()["duplicates"] == 3, "it was stopped too")
-            assert sorted(seen) == [1, 2, 2, 3]
+            assert sorted(handled) == [1, 2, 2, 3]
 
     async def test_the_inbox_takes_duplicates_out_of_batches(self, broker: Broker, name: str) -> None:
         needs(broker.offers(MarkStore), "MarkStore")
-        seen: list[int] = []
+        handled: list[int] = []
 
-        @subscriber(name, batch=Batch(10, wait=0.2), attempts=3, backoff=AT_ONCE)
+        @subscriber(name, batch=Batch(10, wait=0.2), attempts=3, backoff=FAST_BACKOFF)
         async def see(numbers: list[int]) -> None:
-            seen.extend(numbers)
-            if seen.count(3) == 1:
+            handled.extend(numbers)
+            if handled.count(3) == 1:
                 raise PartialFailure({numbers.index(3): ValueError("not yet")})
 
         app = self.beside(broker, see, middleware=[Inbox("db", "done")])
         async with app.running():
             for number in (1, 2, 1, 3, 2):
                 await app.publish(name, number, message_id=f"{name}-{number}")
-            await self.until(lambda: sorted(seen) == [1, 2, 3, 3], "each once, and the failed one again")
-            await self.still(seen, 4)
+            await self.until(lambda: sorted(handled) == [1, 2, 3, 3], "each once, and the failed one again")
+            await self.still(handled, 4)
 
     async def test_the_outbox_publishes_with_the_commit_or_never(self, broker: Broker, name: str) -> None:
-        seen: list[tuple[str, int]] = []
+        handled: list[tuple[str, int]] = []
 
-        @subscriber(name, transactional="db", attempts=2, backoff=AT_ONCE)
+        @subscriber(name, transactional="db", attempts=2, backoff=FAST_BACKOFF)
         async def sell(number: int) -> None:
             await app.publish(f"{name}.sold", number, key=str(number % 3), headers={"tenant": "acme"})
             if number == 5:
@@ -81,21 +87,22 @@ class AppStoreConformance(AppKit):
 
         @subscriber(f"{name}.sold")
         async def ship(number: int) -> None:
-            seen.append(("shipped", number))
+            handled.append(("shipped", number))
 
         app = self.beside(broker, sell, ship, outbox="db")
         if not broker.offers(Transactions):
             with pytest.raises(ExceptionGroup, match="has no transactions"):
                 app.build()
             pytest.skip("the broker has no Transactions")
-        plain = OutboxSources.of(broker).ordered_source(name) == name
-        if plain and "key" not in broker.capabilities_of(Subscription(name, ordered_by="key")).ordered_by:
+        # The outbox has no ordered source of its own.
+        needs_key_order = OutboxSources.of(broker).ordered_source(name) == name
+        if needs_key_order and "key" not in broker.capabilities_of(Subscription(name, ordered_by="key")).ordered_by:
             with pytest.raises(ExceptionGroup, match="ordered_by='key'"):
                 app.build()
             pytest.skip("the broker has no order by key")
         async with app.running():
             for number in range(10):
                 await app.publish(name, number)
-            await self.until(lambda: len(seen) >= 9, "what was sold is shipped")
-            await self.still(seen, 9)
-            assert sorted(number for _, number in seen) == [0, 1, 2, 3, 4, 6, 7, 8, 9], "the fifth was rolled back"
+            await self.until(lambda: len(handled) >= 9, "what was sold is shipped")
+            await self.still(handled, 9)
+            assert sorted(number for _, number in handled) == [0, 1, 2, 3, 4, 6, 7, 8, 9], "the fifth was rolled back"

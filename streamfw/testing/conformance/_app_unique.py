@@ -1,4 +1,4 @@
-"""Unique messages, cancelling and rescheduling, on brokers that declare them. Others refuse them."""
+"""Conformance tests of unique messages, cancelling and rescheduling. A broker without `UniqueMessages` refuses them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from ._kit import needs
 
 
 class AppUniqueConformance(AppKit):
+    """Tests of `App.publish_unique`, `App.cancel` and `App.reschedule`."""
+
     async def test_one_message_per_unique_key_waits(self, broker: Broker, name: str) -> None:
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name)
         async def see(number: int) -> None:
-            seen.append(number)
+            handled.append(number)
 
         app = self.app(broker, see)
         async with app.running():
@@ -29,7 +31,7 @@ class AppUniqueConformance(AppKit):
                 with pytest.raises(Unsupported):
                     await app.cancel(name, unique_key="a")
                 pytest.skip("the broker has no UniqueMessages")
-            await app.pause(see)
+            await app.pause(see)  # so that the messages keep waiting
             first = await app.publish_unique(name, 1, "a")
             kept = await app.publish_unique(name, 2, "a")
             assert (first.how, kept.how, kept.message_id) == ("new", "kept", first.message_id)
@@ -40,31 +42,31 @@ class AppUniqueConformance(AppKit):
                 await app.publish_unique(name, 4, "a", if_waiting="reject")
             assert (await app.publish_unique(name, 5, "b")).how == "new"
             await app.resume(see)
-            await self.until(lambda: sorted(seen) == [3, 5], "one of each key")
+            await self.until(lambda: sorted(handled) == [3, 5], "one of each key")
             assert (await app.publish_unique(name, 6, "a", window=3600)).how == "new"
-            await self.until(lambda: sorted(seen) == [3, 5, 6], "the key is free again")
+            await self.until(lambda: sorted(handled) == [3, 5, 6], "the key is free again")
             assert (await app.publish_unique(name, 7, "a")).how == "kept", "in the window, although it is done"
-            await self.still(seen, 3)
+            await self.still(handled, 3)
 
     async def test_waiting_messages_are_cancelled_and_rescheduled(self, broker: Broker, name: str) -> None:
         needs(broker.offers(UniqueMessages), "UniqueMessages")
-        seen: list[int] = []
+        handled: list[int] = []
 
         @subscriber(name)
         async def see(number: int) -> None:
-            seen.append(number)
+            handled.append(number)
 
         app = self.app(broker, see)
         async with app.running():
-            by_id = [await app.publish(name, number, delay=3600) for number in (1, 2)]
+            message_ids = [await app.publish(name, number, delay=3600) for number in (1, 2)]
             for number, key in ((3, "a"), (4, "b")):
                 await app.publish_unique(name, number, key, delay=3600)
-            assert await app.cancel(name, message_id=by_id[0])
+            assert await app.cancel(name, message_id=message_ids[0])
             assert await app.cancel(name, unique_key="a")
             assert not await app.cancel(name, unique_key="a")
             assert not await app.cancel(name, message_id="unknown")
-            assert await app.reschedule(name, 0, message_id=by_id[1])
+            assert await app.reschedule(name, 0, message_id=message_ids[1])
             assert await app.reschedule(name, 0.1, unique_key="b")
-            await self.until(lambda: sorted(seen) == [2, 4], "both came earlier")
+            await self.until(lambda: sorted(handled) == [2, 4], "both came earlier")
             assert not await app.reschedule(name, 0, unique_key="b"), "it is done"
-            await self.still(seen, 2)
+            await self.still(handled, 2)

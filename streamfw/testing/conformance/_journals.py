@@ -1,4 +1,9 @@
-"""The journals of shared readers."""
+"""Conformance tests of a `JournalStore`, where shared readers record their claims on a log.
+
+A journal is an append-only list of rows, with snapshots of the state up to a row. ``exchange(seen, stamp, row)``
+appends `row` unless it is None, and returns the *tail*: all rows after the row with the number `seen` and the time
+`stamp`. It returns None if the journal lacks that row.
+"""
 
 from __future__ import annotations
 
@@ -11,36 +16,41 @@ from streamfw.broker import Broker, Connection
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 
-from ._stores import StoreKit, needs_contract
+from ._stores import StoreKit, skip_without_contract
 
 
 class JournalConformance(StoreKit):
+    """Tests of `Journal` and `JournalStore`."""
+
     async def test_a_journal_has_one_order(self, broker: Broker, connected_store: Connection, name: str) -> None:
-        await needs_contract(broker, connected_store, JournalStore, "open_journal")
+        """Four readers append at once, and each gets the rows up to its own in the same order."""
+        await skip_without_contract(broker, connected_store, JournalStore, "open_journal")
         store = JournalStore.of(connected_store)
         rows = [bytes([number]) for number in range(4)]
         journals = [await store.open_journal(name, "group") for _ in rows]
         seen, stamp, snapshot = (await journals[0].snapshots())[0]
         assert snapshot == b""
-        tails = await asyncio.gather(*(one.exchange(seen, stamp, row) for one, row in zip(journals, rows, strict=True)))
+        tails = await asyncio.gather(
+            *(journal.exchange(seen, stamp, row) for journal, row in zip(journals, rows, strict=True))
+        )
         assert await journals[0].exchange(seen, stamp + 1, b"stale") is None, "it names a row that the store lacks"
-        whole = await journals[0].exchange(seen, stamp, None)
-        assert whole is not None
-        assert sorted(whole.rows) == rows
+        full_tail = await journals[0].exchange(seen, stamp, None)
+        assert full_tail is not None
+        assert sorted(full_tail.rows) == rows
         for journal, row, tail in zip(journals, rows, tails, strict=True):
-            end = whole.rows.index(row) + 1
+            end = full_tail.rows.index(row) + 1
             assert tail is not None
-            assert (list(tail.rows), list(tail.times)) == (list(whole.rows[:end]), list(whole.times[:end]))
+            assert (list(tail.rows), list(tail.times)) == (list(full_tail.rows[:end]), list(full_tail.times[:end]))
             journal.close()
         await store.drop_journal(name, "group")
 
     async def test_a_journal_keeps_two_snapshots_until_it_is_dropped(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, JournalStore, "open_journal")
+        await skip_without_contract(broker, connected_store, JournalStore, "open_journal")
         store = JournalStore.of(connected_store)
         with closing(await store.open_journal(name, "group")) as journal:
-            saved = [(await journal.snapshots())[0]]
+            saved = [(await journal.snapshots())[0]]  # (row number, time, data) of each snapshot, the newest first
             for data in (b"1", b"2", b"3"):
                 seen, stamp, _ = saved[0]
                 tail = await journal.exchange(seen, stamp, data)

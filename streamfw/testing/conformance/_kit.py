@@ -1,4 +1,8 @@
-"""The base of the conformance tests: hooks of a suite, and members of a group that a test controls."""
+"""The base of all conformance tests: the hooks that a broker's suite overrides, and helpers for the tests.
+
+A *suite* is the test class of one broker. A `Member` is one source that a test drives by hand, in the place of a
+process of a group.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,15 @@ from streamfw.message import Outgoing, new_message_id
 from streamfw.outcome import ACK, Outcome
 
 MIB = 1024 * 1024
-HANDS = 1000
-"""The number of messages that a member can begin. A broker may send no more than that to a process."""
+MEMBER_WORKERS = 1000
+"""The `workers` of a member's subscription, and so the number of messages that it can have in flight.
+
+A broker may send no more than that to a process.
+"""
 
 
 class ConformanceKit:
-    """What a suite can set and override; see `streamfw.testing.conformance`."""
+    """The settings and hooks that a suite can override. See `streamfw.testing.conformance`."""
 
     pytestmark = pytest.mark.asyncio
 
@@ -41,12 +48,17 @@ class ConformanceKit:
         raise NotImplementedError(f"{type(self).__name__} needs a fixture `broker` that gives the broker under test")
 
     def another(self, broker: Broker) -> Broker:
-        """Return the broker as a second process would configure it. If its messages live in the object, return that."""
+        """Return the broker as a second process would configure it.
+
+        If its messages live in the object, return the same object.
+        """
         return broker
 
     async def interrupt(self, broker: Broker) -> bool:
-        """Break every connection, as a network failure does, and return True. False: there is no connection to break,
-        and the tests close and connect again."""
+        """Break every connection, as a network failure does, and return True.
+
+        Return False if there is no connection to break. The tests then close and connect again.
+        """
         return False
 
     def unpublishable(self, broker: Broker, name: str) -> Outgoing:
@@ -81,10 +93,12 @@ class ConformanceKit:
 
     @asynccontextmanager
     async def member(self, broker: Broker, name: str, group: str = "default", **options: Any) -> AsyncIterator[Member]:
-        """Return a process of the group: a connection with one source, closed properly at the end. It can take as many
-        messages without settling them as `HANDS` workers."""
+        """Yield a `Member` of the group: a connection with one source, which is closed properly at the end.
+
+        It has 1,000 workers unless it is transactional, so it can take that many messages without settling them.
+        """
         if not options.get("transactional"):  # each may need its own connection there
-            options.setdefault("workers", HANDS)
+            options.setdefault("workers", MEMBER_WORKERS)
         subscription = Subscription(name, group, member=f"member-{uuid4().hex[:8]}", **options)
         async with broker.connect() as connection:
             member = Member(connection, await connection.open(subscription), self.patience)
@@ -95,15 +109,17 @@ class ConformanceKit:
 
 
 class Member:
-    """One source, used in the same way as by the runtime. A fetch is never cancelled. After a transient error, it is
-    reopened, and settlements are repeated."""
+    """One source, which a test uses in the same way as the runtime does.
+
+    A fetch is never cancelled. After a transient error, the source is reopened, and settlements are repeated.
+    """
 
     def __init__(self, connection: Connection, source: Source, patience: float) -> None:
         self.connection = connection
         self.source = source
         self._patience = patience
-        self._pending: asyncio.Task[Sequence[Delivery]] | None = None
-        self._limit = 0
+        self._pending_fetch: asyncio.Task[Sequence[Delivery]] | None = None  # outlives a `poll` that has timed out
+        self._fetch_limit = 0
         self._stopped = False
         self._closed = False
 
@@ -114,21 +130,24 @@ class Member:
         return [message.message_id for message in messages]
 
     async def poll(self, seconds: float, limit: int = 100, max_bytes: int = 64 * MIB) -> list[Delivery]:
-        """Return what one fetch brings within `seconds`. Empty: it is still waiting, and continues."""
+        """Return the deliveries of one fetch, or an empty list after `seconds`.
+
+        That fetch then continues for the next call.
+        """
         deadline = time.monotonic() + seconds
         while True:
-            if self._pending is None:
-                self._limit = limit
-                self._pending = asyncio.create_task(self._fetch(limit, max_bytes))
+            if self._pending_fetch is None:
+                self._fetch_limit = limit
+                self._pending_fetch = asyncio.create_task(self._fetch(limit, max_bytes))
                 # A failed test leaves it behind, and its result does not matter then.
-                self._pending.add_done_callback(lambda task: task.cancelled() or task.exception())
-            await asyncio.wait({self._pending}, timeout=max(0.0, deadline - time.monotonic()))
-            if not self._pending.done():
+                self._pending_fetch.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.wait({self._pending_fetch}, timeout=max(0.0, deadline - time.monotonic()))
+            if not self._pending_fetch.done():
                 return []
-            task = self._pending
-            self._pending = None
+            task = self._pending_fetch
+            self._pending_fetch = None
             try:
-                return self._checked(task.result())
+                return self._check_fetched(task.result())
             except BrokerError as error:
                 if not error.transient or time.monotonic() > deadline:
                     raise
@@ -137,8 +156,9 @@ class Member:
     async def _fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         return await self.source.fetch(limit, max_bytes)
 
-    def _checked(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        assert len(deliveries) <= self._limit, f"fetch({self._limit}) returned {len(deliveries)} deliveries"
+    def _check_fetched(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Assert that a fetch has kept its limit, and is empty only after a stop. Return its deliveries."""
+        assert len(deliveries) <= self._fetch_limit, f"fetch({self._fetch_limit}) returned {len(deliveries)} deliveries"
         if not self._stopped:
             assert deliveries, "fetch returned nothing although nobody stopped the source"
         return list(deliveries)
@@ -153,30 +173,31 @@ class Member:
         return taken
 
     async def take_all(self, seconds: float) -> list[Delivery]:
-        """Return everything that comes until nothing does for `seconds`."""
+        """Fetch until nothing has come for `seconds`, and return all deliveries."""
         taken: list[Delivery] = []
         while chunk := await self.poll(seconds):
             taken += chunk
         return taken
 
     async def expect_nothing(self, seconds: float) -> None:
+        """Assert that no delivery comes within `seconds`."""
         chunk = await self.poll(seconds, limit=1)
         assert not chunk, f"nothing should come, but {chunk} did"
 
     async def settle(self, deliveries: Iterable[Delivery], outcome: Outcome = ACK) -> list[SettleError]:
         """Settle all with the same outcome, together. Return the errors."""
-        group = [Settlement(delivery, outcome) for delivery in deliveries]
+        settlements = [Settlement(delivery, outcome) for delivery in deliveries]
         deadline = time.monotonic() + self._patience
         while True:
             try:
-                return list(await self.source.settle(group))
+                return list(await self.source.settle(settlements))
             except BrokerError as error:
                 if not error.transient or time.monotonic() > deadline:
                     raise
                 await asyncio.sleep(0.05)  # there is no event for a server that comes back
 
     async def acknowledge(self, deliveries: Iterable[Delivery]) -> None:
-        """Acknowledge all without an error."""
+        """Acknowledge all `deliveries`, and assert that there is no error."""
         assert await self.settle(deliveries) == []
 
     async def flush(self) -> None:
@@ -190,24 +211,24 @@ class Member:
             except BrokerError as error:
                 if not error.transient or time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(0.05)  # as above
+                await asyncio.sleep(0.05)  # there is no event for a server that comes back
 
     async def stop(self) -> list[Delivery]:
         """Stop the source. Return what its pending fetch still brought, which should be nothing."""
         self._stopped = True
         await self.source.stop()
-        brought: list[Delivery] = []
-        if self._pending is not None:
-            await asyncio.wait({self._pending}, timeout=self._patience)
-            assert self._pending.done(), f"stop() did not end the pending fetch within {self._patience} s"
-            task = self._pending
-            self._pending = None
+        deliveries: list[Delivery] = []
+        if self._pending_fetch is not None:
+            await asyncio.wait({self._pending_fetch}, timeout=self._patience)
+            assert self._pending_fetch.done(), f"stop() did not end the pending fetch within {self._patience} s"
+            task = self._pending_fetch
+            self._pending_fetch = None
             try:
-                brought = list(task.result())
+                deliveries = list(task.result())
             except BrokerError as error:
                 if not error.transient:
                     raise
-        return brought
+        return deliveries
 
     async def close(self) -> None:
         """Stop, flush and close, like every subscriber. Unsettled messages are released."""
@@ -218,10 +239,10 @@ class Member:
             await asyncio.wait_for(self.source.close(), self._patience)
 
 
-def needs(feature: object, what: str) -> None:
-    """End a test that has nothing to check without a feature. It is reported as skipped."""
-    if not feature:
-        pytest.skip(f"the broker has no {what}")
+def needs(has_feature: object, feature_name: str) -> None:
+    """Skip the rest of the test unless `has_feature` is true, because it has nothing to check without it."""
+    if not has_feature:
+        pytest.skip(f"the broker has no {feature_name}")
 
 
 def outgoing(name: str, body: bytes = b"{}", **fields: Any) -> Outgoing:
@@ -229,14 +250,16 @@ def outgoing(name: str, body: bytes = b"{}", **fields: Any) -> Outgoing:
     return Outgoing(name=name, body=body, **{"message_id": new_message_id(), **fields})
 
 
-def errors_of(answers: Sequence[PublishError | None]) -> list[PublishError]:
-    return [answer for answer in answers if answer is not None]
+def errors_of(results: Sequence[PublishError | None]) -> list[PublishError]:
+    return [result for result in results if result is not None]
 
 
-def answers_for(messages: Sequence[Outgoing], answers: Sequence[PublishError | None]) -> list[PublishError | None]:
-    """Return one answer per message, also for an empty sequence, which means success."""
-    assert len(answers) in (0, len(messages)), f"{len(answers)} answers to {len(messages)} messages"
-    return list(answers) or [None] * len(messages)
+def result_per_message(
+    messages: Sequence[Outgoing], results: Sequence[PublishError | None]
+) -> list[PublishError | None]:
+    """Return one result per message. A publish may return an empty sequence to say that all were accepted."""
+    assert len(results) in (0, len(messages)), f"{len(results)} answers to {len(messages)} messages"
+    return list(results) or [None] * len(messages)
 
 
 def ids(deliveries: Iterable[Delivery]) -> list[str]:
@@ -248,5 +271,5 @@ def bodies(deliveries: Iterable[Delivery]) -> list[bytes]:
 
 
 def numbered(count: int, first: int = 0) -> list[bytes]:
-    """Return numbered bodies."""
+    """Return `count` bodies that are consecutive numbers from `first` on, such as b"0" and b"1"."""
     return [b"%d" % number for number in range(first, first + count)]

@@ -1,4 +1,8 @@
-"""The record of one test: a file that all its threads and processes append to. Its order is the order of events."""
+"""The ledger of a promise test: a file to which all its threads and processes append what happens.
+
+Each line is an `Entry` as JSON, and the order of the lines is the order of the events. The test reads the file to see
+what its worker processes have done.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,19 @@ from typing import Any, Final
 
 import msgspec
 
-MAIN: Final = "main"
-OTHER: Final = "other"
+MAIN_GROUP: Final = "main"
+OTHER_GROUP: Final = "other"
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A payload. `act` tells its handler what to do."""
+    """The payload of a test message.
+
+    `number` tells items apart, and `act` lists what the handler does at each delivery.
+    """
 
     key: str
     number: int
-    app: str = MAIN
+    app: str = MAIN_GROUP
     act: str = ""
 
     def __repr__(self) -> str:
@@ -28,11 +35,19 @@ class Item(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
-    """One fact, such as the ``begin`` of a handler in the process `replica`. `place` is its position in the file."""
+    """One event in the ledger.
+
+    - `kind`: such as "begin", "handled" and "end" of a handler, or "started", "health", "stopped" and "crashed" of a
+      process.
+    - `replica`: the name of the process.
+    - `text`, `count`: details that depend on the kind. The `count` of a "begin" is its attempt.
+    - `time`: by `time.monotonic`.
+    - `place`: the position in the file. It is set when the entry is read.
+    """
 
     kind: str
     items: tuple[Item, ...] = ()
-    group: str = MAIN
+    group: str = MAIN_GROUP
     replica: str = ""
     call: str = ""
     text: str = ""
@@ -42,35 +57,42 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
 
 
 class Ledger:
+    """Appends entries to the ledger's file, and reads those of all processes. Thread-safe."""
+
     def __init__(self, path: Path) -> None:
         self._file = open(path, "a+b", buffering=0)  # noqa: SIM115, `close` closes it
         self._lock = threading.RLock()
-        self._kinds: defaultdict[str, list[Entry]] = defaultdict(list)
-        self._read = 0
+        self._entries_by_kind: defaultdict[str, list[Entry]] = defaultdict(list)
+        self._bytes_read = 0
 
     def close(self) -> None:
         self._file.close()
 
     def note(self, kind: str, *items: Item, **facts: Any) -> None:
+        """Append an entry. `facts` are further fields of `Entry`. A closed ledger ignores it."""
         if not self._file.closed:
             facts.setdefault("time", time.monotonic())
             self._file.write(msgspec.json.encode(Entry(kind, items, **facts)) + b"\n")
 
     def of(self, kind: str, group: str | None = None) -> list[Entry]:
-        """Return the entries of a kind, in order."""
+        """Read the new lines of the file, and return all entries of `kind` in order.
+
+        With `group`, return only that group's.
+        """
         with self._lock:
-            if new := os.fstat(self._file.fileno()).st_size - self._read:
-                for line in os.pread(self._file.fileno(), new, self._read).split(b"\n")[:-1]:
+            if unread_bytes := os.fstat(self._file.fileno()).st_size - self._bytes_read:
+                # The last part is empty, or a line that is still being written.
+                for line in os.pread(self._file.fileno(), unread_bytes, self._bytes_read).split(b"\n")[:-1]:
                     entry = msgspec.json.decode(line, type=Entry)
-                    entry.place = self._read + len(line) + 1
-                    self._read = entry.place
-                    self._kinds[entry.kind].append(entry)
-            return [entry for entry in self._kinds[kind] if group in (None, entry.group)]
+                    entry.place = self._bytes_read + len(line) + 1
+                    self._bytes_read = entry.place
+                    self._entries_by_kind[entry.kind].append(entry)
+            return [entry for entry in self._entries_by_kind[kind] if group in (None, entry.group)]
 
     def by_item(self, kind: str, group: str | None = None) -> dict[Item, list[Entry]]:
         """Return the entries of each item. The items are in the order of their first entries."""
-        found: dict[Item, list[Entry]] = {}
+        entries_by_item: dict[Item, list[Entry]] = {}
         for entry in self.of(kind, group):
             for item in entry.items:
-                found.setdefault(item, []).append(entry)
-        return found
+                entries_by_item.setdefault(item, []).append(entry)
+        return entries_by_item

@@ -1,4 +1,9 @@
-"""Stopping, flushing, closing and broken connections."""
+"""Conformance tests of stopping, flushing and closing sources and connections, and of broken connections.
+
+``self.member(broker, name)`` opens a connection with one source, like one process of a group. ``self.another(broker)``
+is the broker as a second process configures it. A *cut* breaks every connection, by the suite's hook
+`ConformanceKit.interrupt`.
+"""
 
 from __future__ import annotations
 
@@ -15,28 +20,30 @@ from streamfw.outcome import ACK
 
 from ._kit import ConformanceKit, Member, ids, needs, numbered, outgoing
 
-RELEASED_WITHIN = 10.0
+MAX_RELEASE_SECONDS = 10.0  # from the close of a source until another one has its unsettled messages
 SECRET = "s3cr3t-p4ssw0rd"
 
 
 class LifecycleConformance(ConformanceKit):
+    """Tests that no message and no settlement is lost when a source or a connection ends."""
+
     async def test_unsettled_deliveries_come_back_when_their_source_closes(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as first:
-            sent = await first.send(name, *numbered(5), key="one")
+            sent_ids = await first.send(name, *numbered(5), key="one")
             taken = await first.take(5)
             await first.close()
-            closed = time.monotonic()
+            closed_at = time.monotonic()
             async with self.member(self.another(broker), name) as second:
-                again = await second.take(5)
-                assert time.monotonic() - closed < RELEASED_WITHIN
-                assert ids(again) == sent, "in their order"
-                assert [delivery.attempt for delivery in again] == [1] * 5, "a release counts no attempt"
-                await second.acknowledge(again)
-                await self._settle_late(first, taken)
+                redelivered = await second.take(5)
+                assert time.monotonic() - closed_at < MAX_RELEASE_SECONDS
+                assert ids(redelivered) == sent_ids, "in their order"
+                assert [delivery.attempt for delivery in redelivered] == [1] * 5, "a release counts no attempt"
+                await second.acknowledge(redelivered)
+                await self._check_late_settlement(first, taken)
                 await second.expect_nothing(self.quiet)
 
     @staticmethod
-    async def _settle_late(member: Member, taken: list[Delivery]) -> None:
+    async def _check_late_settlement(member: Member, taken: list[Delivery]) -> None:
         """After its source was closed, a settlement returns errors or raises, and has no effect."""
         try:
             errors = await member.settle(taken)
@@ -47,15 +54,15 @@ class LifecycleConformance(ConformanceKit):
     async def test_stop_ends_a_pending_fetch(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as member:
             await member.expect_nothing(self.quiet / 2)
-            began = time.monotonic()
+            started_at = time.monotonic()
             assert await member.stop() == []
-            assert time.monotonic() - began < self.grace + 1
+            assert time.monotonic() - started_at < self.grace + 1
             assert list(await member.source.fetch(10, 1000)) == [], "and every later one"
 
     async def test_close_includes_stop(self, broker: Broker, name: str) -> None:
         async with broker.connect() as connection:
             source = await connection.open(Subscription(name))
-            fetch = asyncio.create_task(_fetch(source.fetch, 1))
+            fetch = asyncio.create_task(_fetch_outcome(source.fetch, 1))
             await asyncio.wait({fetch}, timeout=self.quiet / 2)
             await source.close()
             await asyncio.wait({fetch}, timeout=self.patience)
@@ -65,68 +72,80 @@ class LifecycleConformance(ConformanceKit):
     async def test_a_connection_closes_the_sources_it_opened(self, broker: Broker, name: str) -> None:
         async with broker.connect() as connection:
             member = Member(connection, await connection.open(Subscription(name, workers=3)), self.patience)
-            sent = await member.send(name, *numbered(3), key="one")
-            assert ids(await member.take(3)) == sent
+            sent_ids = await member.send(name, *numbered(3), key="one")
+            assert ids(await member.take(3)) == sent_ids
         async with self.member(self.another(broker), name) as successor:
-            again = await successor.take(3)
-            assert (ids(again), [delivery.attempt for delivery in again]) == (sent, [1, 1, 1])
-            await successor.acknowledge(again)
+            redelivered = await successor.take(3)
+            assert (ids(redelivered), [delivery.attempt for delivery in redelivered]) == (sent_ids, [1, 1, 1])
+            await successor.acknowledge(redelivered)
 
     @pytest.mark.parametrize("turns", [1, 4, 16, 64])
     async def test_a_connection_is_closed_to_its_end_though_cancelled(
         self, broker: Broker, name: str, turns: int
     ) -> None:
-        """A cancellation `turns` turns of the event loop after the start of the closing leaves no task behind."""
+        """A task that is cancelled while it closes a connection leaves no task behind.
+
+        The cancellation comes `turns` iterations of the event loop after the closing was triggered.
+        """
         entered = asyncio.Event()
         leave = asyncio.Event()
 
-        async def use() -> None:
+        async def use_connection() -> None:
             async with broker.connect() as connection:
                 await connection.open(Subscription(name))
                 entered.set()
                 await leave.wait()
 
-        before = asyncio.all_tasks()
-        user = asyncio.create_task(use())
-        await asyncio.wait({user, asyncio.ensure_future(entered.wait())}, return_when=asyncio.FIRST_COMPLETED)
+        tasks_before = asyncio.all_tasks()
+        task = asyncio.create_task(use_connection())
+        await asyncio.wait({task, asyncio.ensure_future(entered.wait())}, return_when=asyncio.FIRST_COMPLETED)
         leave.set()
         for _ in range(turns):
             await asyncio.sleep(0)
-        user.cancel()
-        await asyncio.wait({user})
-        assert user.cancelled() or user.exception() is None
-        end = time.monotonic() + self.patience
-        while (left := asyncio.all_tasks() - before) and time.monotonic() < end:  # noqa: ASYNC110 - tasks tell nobody
+        task.cancel()
+        await asyncio.wait({task})
+        assert task.cancelled() or task.exception() is None
+        deadline = time.monotonic() + self.patience
+        while (leaked_tasks := asyncio.all_tasks() - tasks_before) and time.monotonic() < deadline:  # noqa: ASYNC110 - tasks tell nobody
             await asyncio.sleep(0.01)
-        assert not left, "a task of it goes on"
+        assert not leaked_tasks, "a task of it goes on"
 
     async def test_stop_keeps_what_is_out(self, broker: Broker, name: str) -> None:
+        """After `stop`, the deliveries in flight stay with their source, which can still settle them."""
         async with self.member(broker, name) as first, self.member(self.another(broker), name) as second:
-            sent = [i for number in range(40) for i in await first.send(name, b"x", key=f"key-{number}")]
-            ours = await first.poll(self.patience, limit=5)
-            assert ours
+            sent_ids = [
+                message_id for number in range(40) for message_id in await first.send(name, b"x", key=f"key-{number}")
+            ]
+            of_first = await first.poll(self.patience, limit=5)
+            assert of_first
             await first.stop()
-            theirs = await second.take_all(self.quiet)
-            await second.acknowledge(theirs)
-            assert not set(ids(ours)) & set(ids(theirs)), "what is out stays ours after stop"
-            await first.acknowledge(ours)
+            of_second = await second.take_all(self.quiet)
+            await second.acknowledge(of_second)
+            assert not set(ids(of_first)) & set(ids(of_second)), "what is out stays ours after stop"
+            await first.acknowledge(of_first)
             await first.close()
-            rest = await second.take(40 - len(ours) - len(theirs))
-            assert sorted(ids(ours + theirs + rest)) == sorted(sent), "settled, given to the other, or released: once"
-            await second.acknowledge(rest)
+            remaining = await second.take(40 - len(of_first) - len(of_second))
+            assert sorted(ids(of_first + of_second + remaining)) == sorted(sent_ids), (
+                "settled, given to the other, or released: once"
+            )
+            await second.acknowledge(remaining)
             await second.expect_nothing(self.quiet)
 
     async def test_flush_and_close_lose_no_settlement(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as first:
-            sent = [i for number in range(200) for i in await first.send(name, b"x", key=f"key-{number % 7}")]
+            sent_ids = [
+                message_id
+                for number in range(200)
+                for message_id in await first.send(name, b"x", key=f"key-{number % 7}")
+            ]
             taken = await first.take(200)
             for start in range(0, 120, 10):
                 await first.acknowledge(taken[start : start + 10])
             await first.close()
         async with self.member(self.another(broker), name) as second:
-            again = await second.take(80)
-            assert sorted(ids(again)) == sorted(set(sent) - set(ids(taken[:120])))
-            await second.acknowledge(again)
+            redelivered = await second.take(80)
+            assert sorted(ids(redelivered)) == sorted(set(sent_ids) - set(ids(taken[:120])))
+            await second.acknowledge(redelivered)
             await second.expect_nothing(self.quiet)
 
     async def test_stop_and_close_twice_is_once(self, broker: Broker, name: str) -> None:
@@ -164,15 +183,15 @@ class LifecycleConformance(ConformanceKit):
                 async with source.transaction(taken):
                     pytest.fail("a transaction of a closed connection was entered")
         assert not source.health().ok, "what it knows of itself it tells without the connection"
-        for end in (source.stop, source.close):
+        for stop_or_close in (source.stop, source.close):
             # Both are called during shutdown, where an error helps nobody. But they may raise one.
             with contextlib.suppress(BrokerClosed):
-                await end()
+                await stop_or_close()
 
     async def test_a_connection_closed_under_a_pending_fetch(self, broker: Broker, name: str) -> None:
         async with broker.connect() as connection:
             source = await connection.open(Subscription(name))
-            fetch = asyncio.create_task(_fetch(source.fetch, 1))
+            fetch = asyncio.create_task(_fetch_outcome(source.fetch, 1))
             await asyncio.wait({fetch}, timeout=self.quiet / 2)
         await asyncio.wait({fetch}, timeout=self.patience)
         assert fetch.done(), "a pending fetch ends with its connection"
@@ -188,30 +207,41 @@ class LifecycleConformance(ConformanceKit):
     async def test_a_cut_loses_nothing(self, broker: Broker, name: str) -> None:
         """Settled and flushed messages do not come back. Unsettled ones can still be settled, or come back."""
         async with self.member(broker, name) as member:
-            sent = [i for number in range(30) for i in await member.send(name, b"x", key=f"key-{number % 5}")]
+            sent_ids = [
+                message_id
+                for number in range(30)
+                for message_id in await member.send(name, b"x", key=f"key-{number % 5}")
+            ]
             taken = await member.take(20)
             await member.acknowledge(taken[:10])
             await member.flush()
             if await self.interrupt(broker):
-                await self._end(member, taken, sent)
+                await self._check_after_cut(member, taken, sent_ids)
             else:
                 await member.close()
                 async with self.member(self.another(broker), name) as successor:
-                    await self._end(successor, taken, sent, settle_late=False)
+                    await self._check_after_cut(successor, taken, sent_ids, settle_late=False)
 
-    async def _end(self, member: Member, taken: list[Delivery], sent: list[str], settle_late: bool = True) -> None:
-        lost = ids(taken[10:])
+    async def _check_after_cut(
+        self, member: Member, taken: list[Delivery], sent_ids: list[str], settle_late: bool = True
+    ) -> None:
+        """Assert that all unsettled messages come, and none of the first ten of `taken`, which were settled and
+        flushed.
+
+        With `settle_late`, `member` first tries to settle the other ten. Only those that fail must come again.
+        """
+        lost_ids = ids(taken[10:])
         if settle_late:
             errors = await member.settle(taken[10:])
             assert all(isinstance(error, SettleError) for error in errors)
-            lost = [error.delivery.message_id for error in errors]
-        expected = set(lost) | (set(sent) - set(ids(taken)))
-        came: set[str] = set()
-        while not expected <= came:
+            lost_ids = [error.delivery.message_id for error in errors]
+        expected_ids = set(lost_ids) | (set(sent_ids) - set(ids(taken)))
+        received_ids: set[str] = set()
+        while not expected_ids <= received_ids:
             chunk = await member.take(1)
-            came |= set(ids(chunk))
+            received_ids |= set(ids(chunk))
             await member.settle(chunk)
-        assert not came & set(ids(taken[:10])), "what was settled and flushed came back"
+        assert not received_ids & set(ids(taken[:10])), "what was settled and flushed came back"
         await member.expect_nothing(self.quiet)
 
     async def test_a_publisher_survives_a_cut(self, broker: Broker, name: str) -> None:
@@ -236,20 +266,22 @@ class LifecycleConformance(ConformanceKit):
             assert member.source.health().ok
 
     async def test_no_password_in_descriptions_and_errors(self, broker: Broker) -> None:
-        hidden = self.unreachable(broker, SECRET)
-        said = [repr(hidden), str(hidden), hidden.describe()]
-        assert all(said)
+        with_password = self.unreachable(broker, SECRET)
+        texts = [repr(with_password), str(with_password), with_password.describe()]
+        assert all(texts)
         try:
-            async with asyncio.timeout(30), hidden.connect() as connection:
-                said.append(repr(await connection.check()))
-                said.append(repr(connection))
+            async with asyncio.timeout(30), with_password.connect() as connection:
+                texts.append(repr(await connection.check()))
+                texts.append(repr(connection))
         except BrokerError as error:  # nothing but a refused connection
-            said.extend(_whole(error))
-        for text in said:
+            texts.extend(_texts_of(error))
+        for text in texts:
             assert SECRET not in text
 
     async def test_capabilities_are_whole(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        """Parts that are only meaningful together."""
+        """The declared capabilities have valid values, and `mistakes` accepts a plain name but no unknown source
+        object.
+        """
         assert isinstance(capabilities, Capabilities)
         assert capabilities.prefetch >= 1
         assert capabilities.ordered_by <= {"key", "partition"}
@@ -261,7 +293,8 @@ class LifecycleConformance(ConformanceKit):
         assert all(isinstance(mistake, str) for mistake in mistakes)
 
 
-async def _fetch(fetch: object, limit: int) -> str:
+async def _fetch_outcome(fetch: object, limit: int) -> str:
+    """Call `fetch`, and return a word for how it has ended: "deliveries", "nothing" or "BrokerClosed"."""
     assert callable(fetch)
     try:
         return "deliveries" if await fetch(limit, 1000) else "nothing"
@@ -269,10 +302,10 @@ async def _fetch(fetch: object, limit: int) -> str:
         return "BrokerClosed"
 
 
-def _whole(error: BaseException | None) -> list[str]:
+def _texts_of(error: BaseException | None) -> list[str]:
     """Return the text of an error and of its causes."""
-    said: list[str] = []
+    texts: list[str] = []
     while error is not None:
-        said += [str(error), repr(error), *getattr(error, "__notes__", ())]
+        texts += [str(error), repr(error), *getattr(error, "__notes__", ())]
         error = error.__cause__ or error.__context__
-    return said
+    return texts

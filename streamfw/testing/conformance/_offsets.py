@@ -1,4 +1,8 @@
-"""The contract of a store for the offsets of streams."""
+"""Conformance tests of an `OffsetStore`, which keeps the offsets of groups in streams.
+
+A `Place` names the offset of one group in one stream. A `Bookmark` is one reader's handle on it. Its `take` makes it
+the owner and returns the stored offset, and only the owner can `store`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 
 
 @asynccontextmanager
-async def opened(store: OffsetStore, place: Place) -> AsyncIterator[Bookmark]:
+async def open_bookmark(store: OffsetStore, place: Place) -> AsyncIterator[Bookmark]:
     bookmark = store.open(place)
     try:
         yield bookmark
@@ -21,11 +25,14 @@ async def opened(store: OffsetStore, place: Place) -> AsyncIterator[Bookmark]:
 
 @pytest.mark.asyncio
 class OffsetsConformance:
-    """Needs a fixture ``kept``: an `OffsetStore`, and an unused `Place` in it."""
+    """Tests of an `OffsetStore`.
+
+    A suite needs a fixture ``kept`` that returns the store, and an unused `Place` in it.
+    """
 
     async def test_nothing_is_stored_at_first(self, kept: tuple[OffsetStore, Place]) -> None:
         store, place = kept
-        async with opened(store, place) as bookmark:
+        async with open_bookmark(store, place) as bookmark:
             assert await bookmark.take() is None
             assert await bookmark.is_ours()
             assert await bookmark.take() is None
@@ -33,15 +40,15 @@ class OffsetsConformance:
     @pytest.mark.parametrize("offset", [0, 1, 2**40])
     async def test_what_is_stored_is_there_for_the_next(self, kept: tuple[OffsetStore, Place], offset: int) -> None:
         store, place = kept
-        async with opened(store, place) as bookmark:
+        async with open_bookmark(store, place) as bookmark:
             await bookmark.take()
             assert await bookmark.store(offset)
-        async with opened(store, place) as another:
-            assert await another.take() == offset
+        async with open_bookmark(store, place) as successor:
+            assert await successor.take() == offset
 
     async def test_a_lower_one_is_stored_as_well(self, kept: tuple[OffsetStore, Place]) -> None:
         store, place = kept
-        async with opened(store, place) as bookmark:
+        async with open_bookmark(store, place) as bookmark:
             await bookmark.take()
             for offset in (5, 9, 0, 3):
                 assert await bookmark.store(offset)
@@ -49,7 +56,10 @@ class OffsetsConformance:
 
     async def test_groups_are_apart(self, kept: tuple[OffsetStore, Place]) -> None:
         store, place = kept
-        async with opened(store, place) as bookmark, opened(store, place._replace(group="other")) as other:
+        async with (
+            open_bookmark(store, place) as bookmark,
+            open_bookmark(store, place._replace(group="other")) as other,
+        ):
             await bookmark.take()
             assert await bookmark.store(7)
             assert await other.take() is None
@@ -57,8 +67,9 @@ class OffsetsConformance:
             assert await bookmark.take() == 7
 
     async def test_who_reads_on_meanwhile_is_noticed(self, kept: tuple[OffsetStore, Place]) -> None:
+        """A reader notices that another one has taken over, and can no longer store an offset."""
         store, place = kept
-        async with opened(store, place) as first, opened(store, place) as second:
+        async with open_bookmark(store, place) as first, open_bookmark(store, place) as second:
             await first.take()
             assert await first.store(10)
             assert await second.take() == 10

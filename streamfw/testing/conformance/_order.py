@@ -1,4 +1,8 @@
-"""Order by key or partition, over all members of a group."""
+"""Conformance tests of ordering by key or by partition, over all members of a group.
+
+A `Member` is a connection with one source, like one process of the group. A delivery's *lane* is the value by which the
+runtime runs deliveries one after another.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,19 @@ from ._kit import ConformanceKit, Member, bodies, ids, needs, numbered
 
 
 class OrderConformance(ConformanceKit):
-    """The build refuses undeclared orders; see the tests with an app."""
+    """Tests of each ordering that the broker declares.
+
+    The tests with an app check that the build refuses the others.
+    """
 
     async def test_lanes(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
+        """The deliveries of one key have the same lane, and without an ordering they have none."""
         for number, order in enumerate((None, *sorted(capabilities.ordered_by))):
-            at = f"{name}.{number}"
-            async with self.member(broker, at, ordered_by=order) as member:
-                await member.send(at, b"1", key="a")
-                await member.send(at, b"2", key="b")
-                await member.send(at, b"3", key="a")
+            topic = f"{name}.{number}"
+            async with self.member(broker, topic, ordered_by=order) as member:
+                await member.send(topic, b"1", key="a")
+                await member.send(topic, b"2", key="b")
+                await member.send(topic, b"3", key="a")
                 lanes: dict[str | None, set[object]] = {}
                 taken = await member.take(3)
                 for delivery in taken:
@@ -29,10 +37,10 @@ class OrderConformance(ConformanceKit):
                 if order is None:
                     assert lanes == {"a": {None}, "b": {None}}
                 elif order == "key":
-                    assert all(len(of_key) == 1 and None not in of_key for of_key in lanes.values())
+                    assert all(len(lanes_of_key) == 1 and None not in lanes_of_key for lanes_of_key in lanes.values())
                     assert lanes["a"] != lanes["b"]
                 else:
-                    assert all(len(of_key) == 1 and None not in of_key for of_key in lanes.values())
+                    assert all(len(lanes_of_key) == 1 and None not in lanes_of_key for lanes_of_key in lanes.values())
                 await member.acknowledge(taken)
 
     async def test_a_key_is_in_order_over_the_members(
@@ -40,15 +48,15 @@ class OrderConformance(ConformanceKit):
     ) -> None:
         needs(capabilities.ordered_by, "order")
         for number, order in enumerate(sorted(capabilities.ordered_by)):
-            at = f"{name}.{number}"
+            topic = f"{name}.{number}"
             async with (
-                self.member(broker, at, ordered_by=order) as first,
-                self.member(self.another(broker), at, ordered_by=order) as second,
+                self.member(broker, topic, ordered_by=order) as first,
+                self.member(self.another(broker), topic, ordered_by=order) as second,
             ):
                 for body in numbered(60):
-                    await first.send(at, body, key=f"key-{int(body) % 3}")
+                    await first.send(topic, body, key=f"key-{int(body) % 3}")
                 taken: list[Delivery] = []
-                holders: dict[str | None, Member] = {}
+                holders: dict[str | None, Member] = {}  # the member that has unsettled messages of each key
 
                 async def work(
                     member: Member, taken: list[Delivery] = taken, holders: dict[str | None, Member] = holders
@@ -58,7 +66,7 @@ class OrderConformance(ConformanceKit):
                             assert holders.setdefault(key, member) is member, f"{key} went to two members at once"
                         taken.extend(chunk)
                         await asyncio.sleep(0.01)  # long enough for the other member to get a wrong message
-                        for delivery in chunk:  # first, because the server frees a key before its answer arrives
+                        for delivery in chunk:  # first, because the server frees a key before its reply arrives
                             holders.pop(delivery.key, None)
                         await member.acknowledge(chunk)
 
@@ -69,28 +77,36 @@ class OrderConformance(ConformanceKit):
                 assert len(taken) == 60
 
     async def test_nobody_overtakes_what_is_out(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        """While a member has a message of a key, no other member gets a later one. When it closes, its successor begins
-        with the unsettled message."""
+        """While a member has a message of a key in flight, no other member gets a later one.
+
+        When it closes, its successor starts with the unsettled message.
+        """
         needs(capabilities.ordered_by, "order")
         for number, order in enumerate(sorted(capabilities.ordered_by)):
-            at = f"{name}.{number}"
+            topic = f"{name}.{number}"
             async with (
-                self.member(broker, at, ordered_by=order) as first,
-                self.member(self.another(broker), at, ordered_by=order) as second,
+                self.member(broker, topic, ordered_by=order) as first,
+                self.member(self.another(broker), topic, ordered_by=order) as second,
             ):
-                sent = [i for body in numbered(10) for i in await first.send(at, body, key="one")]
-                owner, other, taken = await self._who_gets(first, second, 1)
+                sent_ids = [
+                    message_id for body in numbered(10) for message_id in await first.send(topic, body, key="one")
+                ]
+                owner, other, taken = await self._find_owner(first, second, 1)
                 await other.expect_nothing(self.quiet)
                 taken += await owner.take(3)
-                assert ids(taken) == sent[:4]
+                assert ids(taken) == sent_ids[:4]
                 await owner.acknowledge(taken[:2])
                 await other.expect_nothing(self.quiet)
                 await owner.close()
-                rest = await other.take(8)
-                assert ids(rest) == sent[2:], "from the first that was not settled, in order"
-                await other.acknowledge(rest)
+                remaining = await other.take(8)
+                assert ids(remaining) == sent_ids[2:], "from the first that was not settled, in order"
+                await other.acknowledge(remaining)
 
-    async def _who_gets(self, first: Member, second: Member, count: int) -> tuple[Member, Member, list[Delivery]]:
+    async def _find_owner(self, first: Member, second: Member, count: int) -> tuple[Member, Member, list[Delivery]]:
+        """Poll both members until one gets messages.
+
+        Return that member, the other one, and its first `count` deliveries.
+        """
         deadline = time.monotonic() + self.patience
         while time.monotonic() < deadline:
             for owner, other in ((first, second), (second, first)):

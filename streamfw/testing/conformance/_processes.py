@@ -1,4 +1,4 @@
-"""Processes that a test can stop and kill.
+"""Starts the worker processes of the promise tests, which a test can stop and kill. Each runs a *plan*, a `Servable`.
 
 On Linux, a fork server has imported streamfw, so a process starts in milliseconds. Elsewhere a fork is not safe, and
 each process is a new interpreter. A plan travels through a pipe, so no file or command line has its passwords. Only the
@@ -39,8 +39,8 @@ class Servable(Protocol):
     async def serve(self, stop: asyncio.Event) -> None: ...
 
 
-class _Start(NamedTuple):
-    """A pickled plan, and the surroundings of its test."""
+class _StartRequest(NamedTuple):
+    """What a new process gets: a pickled plan, and the ``sys.path``, environment and working directory of its test."""
 
     name: str
     directory: Path
@@ -50,12 +50,15 @@ class _Start(NamedTuple):
     working_directory: Path
 
     @classmethod
-    def of(cls, plan: Servable) -> _Start:
+    def of(cls, plan: Servable) -> _StartRequest:
         return cls(plan.name, plan.directory, pickle.dumps(plan), sys.path, dict(os.environ), Path.cwd())
 
 
 class Process:
-    """Only `has_ended` reaps the process, so a signal never reaches another one with the same id."""
+    """A handle on a worker process.
+
+    Only `has_ended` reaps the process, so a signal never reaches another one with the same id.
+    """
 
     def __init__(self, name: str, pid: int, has_ended: Callable[[], bool]) -> None:
         self.name = name
@@ -67,9 +70,9 @@ class Process:
         self._alive = self._alive and not self._has_ended()
         return self._alive
 
-    def send(self, number: int) -> None:
+    def send(self, signal_number: int) -> None:
         if self.alive():
-            os.kill(self.pid, number)
+            os.kill(self.pid, signal_number)
 
     def terminate(self) -> None:
         self.send(signal.SIGTERM)
@@ -89,36 +92,38 @@ def launcher(*preload: str, forks: bool = sys.platform == "linux") -> Iterator[L
     """
     with ExitStack() as stack:
         if forks:
-            yield partial(_fork, stack.enter_context(_interpreter("_serve_forks", *preload)))
+            yield partial(_fork, stack.enter_context(_start_interpreter("_serve_forks", *preload)))
         else:
             yield partial(_spawn, stack)
 
 
-def _interpreter(function: str, *arguments: str) -> subprocess.Popen[bytes]:
+def _start_interpreter(function: str, *arguments: str) -> subprocess.Popen[bytes]:
+    """Start a Python process, in a process group of its own, that calls the named function of this module."""
     command = [sys.executable, "-c", f"from {__name__} import {function}; {function}()", *arguments]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0)
 
 
-def _send(interpreter: subprocess.Popen[bytes], request: _Start | int) -> None:
+def _send(interpreter: subprocess.Popen[bytes], request: _StartRequest | int) -> None:
     pipe = cast("IO[bytes]", interpreter.stdin)
     pickle.dump(request, pipe)
     pipe.flush()
 
 
-def _ask(server: subprocess.Popen[bytes], request: _Start | int) -> int:
+def _query_fork_server(server: subprocess.Popen[bytes], request: _StartRequest | int) -> int:
     _send(server, request)
     return int(cast("IO[bytes]", server.stdout).readline())
 
 
 def _fork(server: subprocess.Popen[bytes], plan: Servable) -> Process:
-    pid = _ask(server, _Start.of(plan))
-    return Process(plan.name, pid, lambda: _ask(server, pid) == pid)
+    pid = _query_fork_server(server, _StartRequest.of(plan))
+    return Process(plan.name, pid, lambda: _query_fork_server(server, pid) == pid)
 
 
 def _spawn(stack: ExitStack, plan: Servable) -> Process:
-    process = stack.enter_context(_interpreter("_serve_one"))
-    _send(process, _Start.of(plan))
+    """Start `plan` in a new interpreter, which ends with `stack`."""
+    process = stack.enter_context(_start_interpreter("_serve_one"))
+    _send(process, _StartRequest.of(plan))
 
     def has_ended() -> bool:
         if process.poll() is None:
@@ -130,7 +135,11 @@ def _spawn(stack: ExitStack, plan: Servable) -> Process:
 
 
 def _serve_forks() -> None:
-    """Answer a `_Start` with the id of a new process. Answer an id with itself if that process has ended, or with 0."""
+    """Run the fork server, which reads requests from stdin and writes one line for each.
+
+    For a `_StartRequest`, it forks and replies with the new process id. For a process id, it replies with that id if
+    the process has ended, and otherwise with 0. When stdin closes, it kills itself and all its children.
+    """
     for module in sys.argv[1:]:
         import_module(module)
     gc.freeze()
@@ -140,45 +149,48 @@ def _serve_forks() -> None:
             if isinstance(request, int):
                 pid, _ = os.waitpid(request, os.WNOHANG)
             else:
-                pid = os.fork() or _run(request)
+                pid = os.fork() or _run_plan(request)
             os.write(1, b"%d\n" % pid)
     finally:
         os.killpg(os.getpid(), signal.SIGKILL)  # its own group
 
 
 def _serve_one() -> None:
-    def end_with_the_tests() -> None:
+    """Run the one plan that arrives on stdin, in a spawned interpreter. Exit when stdin closes."""
+
+    def exit_when_stdin_closes() -> None:
         os.read(0, 1)
         os._exit(1)
 
-    start = pickle.load(sys.stdin.buffer)
-    threading.Thread(target=end_with_the_tests, daemon=True).start()
-    _run(start)
+    request = pickle.load(sys.stdin.buffer)
+    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
+    _run_plan(request)
 
 
-def _run(start: _Start) -> NoReturn:
+def _run_plan(request: _StartRequest) -> NoReturn:
+    """Take on the test's surroundings, send all output to its log, run the plan until SIGTERM, and exit."""
     try:
-        log = os.open(start.directory / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        log = os.open(request.directory / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         os.dup2(log, 1)
         os.dup2(log, 2)
-        logging.basicConfig(format=f"%(asctime)s {start.name} %(name)s %(message)s")
-        sys.path[:] = start.path
+        logging.basicConfig(format=f"%(asctime)s {request.name} %(name)s %(message)s")
+        sys.path[:] = request.path
         os.environ.clear()
-        os.environ.update(start.environment)
-        os.chdir(start.working_directory)
-        asyncio.run(_serve_until_signal(_unpickled(start)))
+        os.environ.update(request.environment)
+        os.chdir(request.working_directory)
+        asyncio.run(_serve_until_signal(_unpickle_plan(request)))
     except BaseException:
         traceback.print_exc()
     finally:
         os._exit(0)
 
 
-def _unpickled(start: _Start) -> Servable:
+def _unpickle_plan(request: _StartRequest) -> Servable:
     try:
-        return cast("Servable", pickle.loads(start.plan))
+        return cast("Servable", pickle.loads(request.plan))
     except Exception as error:
-        why = f"another process cannot construct the broker ({error!r}); override `factory` in the test class"
-        Ledger(start.directory / "ledger").note("crashed", replica=start.name, text=why)
+        reason = f"another process cannot construct the broker ({error!r}); override `factory` in the test class"
+        Ledger(request.directory / "ledger").note("crashed", replica=request.name, text=reason)
         raise
 
 

@@ -1,4 +1,9 @@
-"""The base of the tests of promises: their hooks, and the cell of a suite's own broker."""
+"""The base of the promise tests: their hooks, the decorator `Check`, and the fixture ``cell``.
+
+A *promise* is a guarantee that `PROMISES` lists, and a broker may declare exemptions. A *suite* is the test class of
+one broker. Each test runs twice, unordered and ordered by key, and gets a `Cell`, which starts and kills worker
+processes.
+"""
 
 from __future__ import annotations
 
@@ -23,23 +28,24 @@ from ._cell import Cell, split_options
 from ._kit import ConformanceKit
 from ._ledger import Ledger
 from ._processes import Launcher, Process, Servable, launcher
-from ._service import Plan, Service, Site
+from ._service import ProcessPlan, Service, Workspace
 
-Test = TypeVar("Test", bound=Callable[..., object])
+TestT = TypeVar("TestT", bound=Callable[..., object])
 _LAUNCHER = pytest.StashKey[Launcher]()
 
 
 @dataclass(frozen=True)
 class Check:
-    """What a test checks. An exception to `promise` skips the test, so a test of several rules has None.
+    """A decorator that says which promise a test checks.
 
-    `kills`: it needs messages that outlive their process.
+    - `promise`: an exemption from it skips the test, so a test of several rules has None.
+    - `kills`: the test kills processes, so it needs messages that outlive their process.
     """
 
     promise: str | None
     kills: bool = False
 
-    def __call__(self, test: Test) -> Test:
+    def __call__(self, test: TestT) -> TestT:
         assert self.promise is None or self.promise in PROMISES
         vars(test)["check"] = self
         return test
@@ -52,7 +58,9 @@ class Check:
 
 
 @dataclass(kw_only=True)
-class _PlanOfSuite(Plan):
+class _SuitePlan(ProcessPlan):
+    """The plan of a process on the suite's broker. `make_broker` is pickled, and called in that process."""
+
     make_broker: Callable[[], Broker]
 
     def service(self, ledger: Ledger | None = None) -> Service:
@@ -62,21 +70,27 @@ class _PlanOfSuite(Plan):
         return service
 
 
-class _CellOfSuite(Cell):
-    def __init__(self, suite: PromiseKit, broker: Broker, site: Site, ordered: bool, launch: Launcher) -> None:
+class _SuiteCell(Cell):
+    """A cell on the suite's broker."""
+
+    def __init__(self, suite: PromiseKit, broker: Broker, site: Workspace, ordered: bool, launch: Launcher) -> None:
         super().__init__(site, ordered, launch, suite.patience, suite.takeover)
         self._factory = partial(suite.factory, broker)
-        self.may_have_long_lease = _is_declared_by_others(broker)
+        self.may_have_long_lease = _has_foreign_exemptions(broker)
 
-    def plan(self, **options: Any) -> Plan:
-        arguments = split_options(_PlanOfSuite, "key" if self.ordered else None, options)
-        return _PlanOfSuite(site=self.site, make_broker=self._factory(), **arguments)
+    def plan(self, **options: Any) -> ProcessPlan:
+        arguments = split_options(_SuitePlan, "key" if self.ordered else None, options)
+        return _SuitePlan(site=self.site, make_broker=self._factory(), **arguments)
 
 
 class PromiseKit(ConformanceKit):
+    """The settings and hooks of the promise tests that a suite can override."""
+
     takeover: float = 60.0
-    """The most seconds until the messages of a dead process reach another one. It only limits waits. The tests measure
-    the real time, and take a multiple of it, so give the broker a short lease."""
+    """The maximum number of seconds until the messages of a dead process reach another one.
+
+    It only limits waits. The tests measure the real time, and take a multiple of it, so give the broker a short lease.
+    """
 
     def factory(self, broker: Broker) -> Callable[[], Broker]:
         """Return a function that constructs the broker in another process, and can be pickled. By default, it unpickles
@@ -87,11 +101,11 @@ class PromiseKit(ConformanceKit):
         try:
             return partial(pickle.loads, pickle.dumps(other))
         except (pickle.PicklingError, TypeError, AttributeError) as error:
-            why = (
+            reason = (
                 f"other processes need the broker, but {type(broker).__name__} cannot be pickled ({error}). Override "
                 f"{type(self).__name__}.factory, and return for example functools.partial(TheBroker, broker.url)"
             )
-        missing_hook(broker, why)
+        report_missing_hook(broker, reason)
 
     def refusing(self, broker: Broker, name: str) -> AbstractAsyncContextManager[object] | None:
         """Return a context in which the server refuses publishes to `name` that the client cannot know to be bad, for
@@ -100,6 +114,7 @@ class PromiseKit(ConformanceKit):
 
     @pytest_asyncio.fixture(params=["unordered", "ordered"])
     async def cell(self, request: pytest.FixtureRequest, broker: Broker, tmp_path: Path) -> AsyncIterator[Cell]:
+        """Yield the running `Cell` of a test, once unordered and once ordered. Skip the test if it does not apply."""
         launch = partial(_launch, request.config)
         ordered = request.param == "ordered"
         async with self._running_cell(broker, request.function.check, ordered, tmp_path, launch) as cell:
@@ -110,7 +125,7 @@ class PromiseKit(ConformanceKit):
         self, broker: Broker, check: Check, ordered: bool, directory: Path, launch: Launcher
     ) -> AsyncIterator[Cell]:
         name = f"conformance.{uuid4().hex[:12]}"
-        site = Site(name, directory / name)
+        site = Workspace(name, directory / name)
         if not has_declared(broker, Subscription(name)):
             pytest.skip(
                 f"{type(broker).__name__} makes no promises. To have them tested, let its method `exemptions_of` "
@@ -121,7 +136,7 @@ class PromiseKit(ConformanceKit):
         if os.name != "posix":
             pytest.skip("the tests of promises need the signals of POSIX")
         site.directory.mkdir()
-        cell = _CellOfSuite(self, broker, site, ordered, launch)
+        cell = _SuiteCell(self, broker, site, ordered, launch)
         try:
             check.skip_unless_it_applies(cell)
             async with cell.running():
@@ -130,24 +145,33 @@ class PromiseKit(ConformanceKit):
             cell.ledger.close()
 
 
-def _is_declared_by_others(broker: Broker) -> bool:
-    """Return whether the declaration comes from streamfw, or from another package than the broker. Its suite may then
-    be older than the tests of promises, and know nothing of their hooks."""
-    declaring = next(one for one in type(broker).__mro__ if "exemptions_of" in vars(one))
-    package = declaring.__module__.partition(".")[0]
-    built_in = {point.module.partition(".")[0] for point in schemes().values() if point.dist.name == "streamfw"}
+def _has_foreign_exemptions(broker: Broker) -> bool:
+    """Return whether the broker's `exemptions_of` comes from streamfw, or from another package than the broker.
+
+    Its suite may then be older than the promise tests, and know nothing of their hooks.
+    """
+    declaring_class = next(cls for cls in type(broker).__mro__ if "exemptions_of" in vars(cls))
+    package = declaring_class.__module__.partition(".")[0]
+    built_in = {
+        entry_point.module.partition(".")[0]
+        for entry_point in schemes().values()
+        if entry_point.dist.name == "streamfw"
+    }
     return package in built_in or package != type(broker).__module__.partition(".")[0]
 
 
-def missing_hook(broker: Broker, why: str) -> NoReturn:
+def report_missing_hook(broker: Broker, reason: str) -> NoReturn:
     """Fail the test, or skip it if the suite may be older than the hook."""
-    if _is_declared_by_others(broker):
-        pytest.skip(why)
-    raise NotImplementedError(why)
+    if _has_foreign_exemptions(broker):
+        pytest.skip(reason)
+    raise NotImplementedError(reason)
 
 
 def _launch(config: pytest.Config, plan: Servable) -> Process:
-    """A run has one launcher, which starts with the first process that a test needs."""
+    """Start the process of `plan`.
+
+    A pytest run has one launcher, which is created when the first test needs a process.
+    """
     if _LAUNCHER not in config.stash:
         stack = ExitStack()
         config.add_cleanup(stack.close)

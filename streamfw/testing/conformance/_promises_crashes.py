@@ -1,4 +1,10 @@
-"""Promises about processes that are killed."""
+"""Conformance tests of the promises about killed processes: no message is lost, and poison messages are found.
+
+Each test gets a `Cell`, which starts and kills worker processes, publishes items, and judges the promise that `Check`
+names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks until
+`Cell.open_gate`, "pause" asks for a retry in a second, "nap" sleeps briefly, and "pass" returns. "kill" kills the
+process, so such an item is a poison message, or *killer*.
+"""
 
 from __future__ import annotations
 
@@ -14,61 +20,70 @@ from streamfw.message import ERROR_TYPE
 from ._cell import Cell
 from ._ledger import Item
 from ._promise_kit import Check, PromiseKit
-from ._promises_leases import take_over
-from ._service import SHORT
+from ._promises_leases import measure_takeover
+from ._service import SHORT_LEASE_SECONDS
 
-DEATHS: Final = 9
-"""No broker needs more to find one deadly message with three attempts."""
-_LONGEST_LEASE: Final = 10.0  # seconds
+MAX_DEATHS: Final = 9
+"""No broker needs more deaths of a process to find one poison message that has three attempts."""
+_MAX_LEASE_SECONDS: Final = 10.0  # with a longer lease, the test of many killers is skipped
 
 
-async def restarted_until(
-    cell: Cell, done: Callable[[], Awaitable[bool]], most: int, wait: float = 0.0, **options: Any
+async def restart_until(
+    cell: Cell, is_done: Callable[[], Awaitable[bool]], max_deaths: int, wait: float = 0.0, **options: Any
 ) -> bool:
-    """Replace each process that dies. Return True when `done`, and False after `most` deaths."""
-    for _ in range(most):
-        member = cell.launch(lease=SHORT, static=True, **options)
+    """Start a process, and replace each that dies after `wait` seconds.
 
-        async def decided(alive: Callable[[], bool] = member.alive) -> bool:
-            return not alive() or await done()
+    Return True once `is_done`, or False after `max_deaths` deaths.
+    """
+    for _ in range(max_deaths):
+        replica = cell.launch(lease=SHORT_LEASE_SECONDS, static=True, **options)
 
-        await cell.until("the process has died, or all messages are handled or dead letters", decided, tick=0.2)
-        if member.alive():
+        async def is_dead_or_done(alive: Callable[[], bool] = replica.alive) -> bool:
+            return not alive() or await is_done()
+
+        await cell.until("the process has died, or all messages are handled or dead letters", is_dead_or_done, tick=0.2)
+        if replica.alive():
             return True
         await asyncio.sleep(wait)
     return False
 
 
-async def harmless_letters(cell: Cell, killers: int) -> list[Item]:
-    """Return the harmless ones of 60 messages that have become dead letters."""
+async def harmless_dead_letters(cell: Cell, killers: int) -> list[Item]:
+    """Run 60 messages, of which `killers` kill their process.
+
+    Return the harmless ones that have become dead letters.
+    """
     options: dict[str, Any] = {"attempts": 3, "workers": 4}
     await cell.register(static=True, **options)
-    deadly = {number * 60 // killers for number in range(killers)}
-    items = [cell.item(f"key{number % 7}", "kill" if number in deadly else "") for number in range(60)]
+    killer_indexes = {number * 60 // killers for number in range(killers)}
+    items = [cell.item(f"key{number % 7}", "kill" if number in killer_indexes else "") for number in range(60)]
     await cell.publish(*items)
-    ended = await restarted_until(cell, partial(cell.have_ended, items), 5 * killers, **options)
-    assert ended, f"{killers} deadly messages have not ended after {5 * killers} deaths"
+    have_ended = await restart_until(cell, partial(cell.have_ended, items), 5 * killers, **options)
+    assert have_ended, f"{killers} deadly messages have not ended after {5 * killers} deaths"
     return [item for item in await cell.letters() if not item.act]
 
 
-def _has_begun(cell: Cell, item: Item, times: int) -> bool:
+def _has_started(cell: Cell, item: Item, times: int) -> bool:
     return len(cell.begins(item)) >= times
 
 
 async def _require_short_lease(cell: Cell) -> None:
-    successor, lease = await take_over(cell, await cell.start(), running=False)
+    """Measure how long a takeover takes, and skip the test if that is too long."""
+    successor, lease = await measure_takeover(cell, await cell.start(), successor_runs_first=False)
     await cell.stop(successor)
-    if lease > _LONGEST_LEASE:
+    if lease > _MAX_LEASE_SECONDS:
         pytest.skip(f"it waits for 70 takeovers, and one takes {lease:.0f} s. Give the broker a lease of a few seconds")
 
 
 class CrashPromises(PromiseKit):
+    """Tests that kill processes while they have messages."""
+
     @Check("delivery", kills=True)
     async def test_at_least_once(self, cell: Cell) -> None:
-        victim = await cell.start(workers=4, lease=SHORT)
-        held = cell.item("key0", "hold pass")
-        items = await cell.publish(*cell.items(4), held, *cell.items(4), *cell.items(4))
-        await cell.until("a handler is at work", lambda: cell.begins(held))
+        victim = await cell.start(workers=4, lease=SHORT_LEASE_SECONDS)
+        blocking = cell.item("key0", "hold pass")
+        items = await cell.publish(*cell.items(4), blocking, *cell.items(4), *cell.items(4))
+        await cell.until("a handler is at work", lambda: cell.begins(blocking))
         await cell.kill(victim)
         items += await cell.publish(*cell.items(4))
         await cell.start(workers=4)
@@ -77,13 +92,13 @@ class CrashPromises(PromiseKit):
 
     @Check("delivery", kills=True)
     async def test_a_crash_loses_no_waiting_retry_and_nothing_that_was_fetched_ahead(self, cell: Cell) -> None:
-        victim = await cell.start(prefetch=50, lease=SHORT, static=True)
+        victim = await cell.start(prefetch=50, lease=SHORT_LEASE_SECONDS, static=True)
         retried = cell.item("retried", "pause pass")
-        held = cell.item("held", "hold pass")
+        blocking = cell.item("held", "hold pass")
         items = await cell.publish(retried)
         await cell.until_ended(retried)
-        items += await cell.publish(cell.item("retried"), held, *cell.items(3, "held"), *cell.items(20))
-        await cell.until("a handler is at work", lambda: cell.begins(held))
+        items += await cell.publish(cell.item("retried"), blocking, *cell.items(3, "held"), *cell.items(20))
+        await cell.until("a handler is at work", lambda: cell.begins(blocking))
         await asyncio.sleep(self.quiet)  # the broker has the retry by then, if it takes it
         await cell.kill(victim)
         items += await cell.publish(cell.item("retried"), cell.item("held"))
@@ -93,7 +108,7 @@ class CrashPromises(PromiseKit):
 
     @Check("crash counts", kills=True)
     async def test_a_crash_counts_as_an_attempt(self, cell: Cell) -> None:
-        victim = await cell.start(attempts=5, lease=3 * SHORT, static=True)
+        victim = await cell.start(attempts=5, lease=3 * SHORT_LEASE_SECONDS, static=True)
         (item,) = await cell.publish(cell.item("key", "pause hold pass"))
         await cell.until("the second attempt runs", lambda: len(cell.begins(item)) == 2)
         await cell.kill(victim)
@@ -105,11 +120,11 @@ class CrashPromises(PromiseKit):
     @Check("crash counts", kills=True)
     async def test_the_first_crash_counts_and_so_does_the_next(self, cell: Cell) -> None:
         cell.needs("crash counts")
-        options: dict[str, Any] = {"attempts": 5, "lease": 3 * SHORT, "static": True}
+        options: dict[str, Any] = {"attempts": 5, "lease": 3 * SHORT_LEASE_SECONDS, "static": True}
         victim = await cell.start(**options)
         (item,) = await cell.publish(cell.item("key", "hold hold pass"))
         for times in (1, 2):
-            await cell.until(f"delivery {times} has begun", partial(_has_begun, cell, item, times))
+            await cell.until(f"delivery {times} has begun", partial(_has_started, cell, item, times))
             await cell.kill(victim)
             victim = cell.launch(**options)
         await cell.until_handled([item])
@@ -121,13 +136,13 @@ class CrashPromises(PromiseKit):
         await cell.register(static=True, **options)
         items = await cell.publish(cell.item("killer", "kill"), *cell.items(40, act="nap"))
         killer = items[0]
-        most = DEATHS if cell.keeps("poison message") else 5
-        ended = await restarted_until(cell, partial(cell.have_ended, items), most, **options)
-        letters = await cell.letters()
-        assert not letters.keys() - {killer}, "harmless messages are dead letters"
-        cell.judge("poison message", ended, f"{len(cell.begins(killer))} deaths")
-        if ended:
-            assert letters[killer].headers[ERROR_TYPE] == "ProcessDied"
+        max_deaths = MAX_DEATHS if cell.keeps("poison message") else 5
+        have_ended = await restart_until(cell, partial(cell.have_ended, items), max_deaths, **options)
+        dead_letters = await cell.letters()
+        assert not dead_letters.keys() - {killer}, "harmless messages are dead letters"
+        cell.judge("poison message", have_ended, f"{len(cell.begins(killer))} deaths")
+        if have_ended:
+            assert dead_letters[killer].headers[ERROR_TYPE] == "ProcessDied"
         else:
             cell.open_gate()
             await cell.start(static=True, **options)
@@ -138,5 +153,5 @@ class CrashPromises(PromiseKit):
         cell.needs("poison message")
         if cell.may_have_long_lease:
             await _require_short_lease(cell)
-        letters = await harmless_letters(cell, 24)
-        cell.judge("many killers", not letters, f"harmless messages are dead letters: {letters}")
+        dead_letters = await harmless_dead_letters(cell, 24)
+        cell.judge("many killers", not dead_letters, f"harmless messages are dead letters: {dead_letters}")

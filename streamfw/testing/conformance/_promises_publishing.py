@@ -1,4 +1,8 @@
-"""A publish that reports success has stored its message, whatever happens to the server or the publisher."""
+"""Conformance tests of the promise that a publish which reports success has stored its message.
+
+This holds whatever happens to the server or the publisher. Each test publishes under some fault, and then starts a
+worker process through its `Cell` to see that every accepted message arrives.
+"""
 
 from __future__ import annotations
 
@@ -17,23 +21,24 @@ from streamfw.broker import Connection
 from streamfw.message import Headers, Outgoing
 
 from ._cell import Cell
-from ._kit import MIB, answers_for, outgoing
+from ._kit import MIB, outgoing, result_per_message
 from ._ledger import Entry, Item, Ledger
-from ._promise_kit import Check, PromiseKit, missing_hook
-from ._service import Plan, Service
-from ._sockets import break_connections, connections
+from ._promise_kit import Check, PromiseKit, report_missing_hook
+from ._service import ProcessPlan, Service
+from ._sockets import break_connections, connected_sockets
 
-_ROUNDS: Final = 25  # of publishes, because a server may apply a new limit a moment later
+_MAX_PUBLISH_ROUNDS: Final = 25  # several, because a server may apply a new limit a moment later
 
 
 def _message(name: str, item: Item, size: int = 0, **fields: Any) -> Outgoing:
+    """Return a message whose body is `item` as JSON, padded with spaces to `size` bytes."""
     return outgoing(name, msgspec.json.encode(item).ljust(size), key=item.key, **fields)
 
 
-async def _accepted(connection: Connection, messages: Sequence[Outgoing]) -> list[Item]:
+async def _publish_items(connection: Connection, messages: Sequence[Outgoing]) -> list[Item]:
     """Publish in one call. Return the items of the messages without an error."""
-    answers = answers_for(messages, await connection.publish(messages))
-    stored = [message for message, answer in zip(messages, answers, strict=True) if answer is None]
+    results = result_per_message(messages, await connection.publish(messages))
+    stored = [message for message, result in zip(messages, results, strict=True) if result is None]
     return [msgspec.json.decode(message.body, type=Item) for message in stored]
 
 
@@ -52,11 +57,15 @@ def _outage() -> Iterator[None]:
 
 
 @dataclass(kw_only=True)
-class _Publisher(Plan):
-    """Publishes `first`, and then all of `calls` at once. It notes what was accepted, and dies without a further turn
-    of its event loop. A call that takes more than `timeout` seconds has accepted nothing."""
+class _DyingPublisher(ProcessPlan):
+    """The plan of a process that publishes, records what was accepted, and kills itself.
 
-    client: Plan
+    It publishes `first`, and then all of `calls` at once, with `in_outage` during an outage. It dies without a further
+    iteration of its event loop. A call that takes more than `timeout` seconds has accepted nothing. `client` is the
+    plan that builds its app.
+    """
+
+    client: ProcessPlan
     first: Item
     calls: list[list[Item]]
     in_outage: bool
@@ -70,54 +79,64 @@ class _Publisher(Plan):
             try:
                 async with self.service().app.running() as app:
                     accepted = await self._publish(app.connection())
-                    ledger.note("accepted", *accepted, count=sum(1 for _ in connections()))
+                    ledger.note("accepted", *accepted, count=sum(1 for _ in connected_sockets()))
                     os.kill(os.getpid(), signal.SIGKILL)
             except Exception as error:
                 ledger.note("crashed", replica=self.name, text=f"a publish must answer, not raise: {error!r}")
                 raise
 
     async def _publish(self, connection: Connection) -> list[Item]:
-        accepted = await _accepted(connection, [_message(self.site.name, self.first)])
+        accepted = await _publish_items(connection, [_message(self.site.name, self.first)])
 
-        async def call(items: list[Item]) -> None:
-            accepted.extend(await _accepted(connection, [_message(self.site.name, item) for item in items]))
+        async def publish_call(items: list[Item]) -> None:
+            accepted.extend(await _publish_items(connection, [_message(self.site.name, item) for item in items]))
 
         with ExitStack() as stack, suppress(TimeoutError):
             if self.in_outage:
                 stack.enter_context(_outage())
             async with asyncio.timeout(self.timeout):
-                await asyncio.gather(*map(call, self.calls))
+                await asyncio.gather(*map(publish_call, self.calls))
         return accepted
 
 
-async def _until_stored(cell: Cell, accepted: Sequence[Item], when: str) -> None:
-    """A message that is too large for its source may arrive as a dead letter."""
+async def _assert_all_arrive(cell: Cell, accepted: Sequence[Item], when: str) -> None:
+    """Start a worker process, and wait until all `accepted` items have arrived. `when` completes the failure message.
+
+    A message that is too large for its source may arrive as a dead letter.
+    """
     await cell.start(workers=4)
     await cell.until(f"all messages arrive that were accepted {when}", lambda: cell.have_ended(accepted), tick=0.1)
 
 
 async def _publish_and_die(cell: Cell, calls: list[list[Item]], in_outage: bool, timeout: float) -> Entry:
-    """Return the publisher's note: the items that were accepted, and the `count` of its connections."""
+    """Run a `_DyingPublisher` until it has died.
+
+    Return its ledger entry: the accepted items, and the `count` of its connections.
+    """
     first = cell.item("first")
     client = cell.plan(groups=())
-    plan = _Publisher(site=cell.site, client=client, first=first, calls=calls, in_outage=in_outage, timeout=timeout)
+    plan = _DyingPublisher(
+        site=cell.site, client=client, first=first, calls=calls, in_outage=in_outage, timeout=timeout
+    )
     publisher = cell.launch_plan(plan)
     await cell.until("the publisher has died", lambda: not publisher.alive(), patience=2 + int(timeout))
     assert not cell.ledger.of("crashed"), cell.ledger.of("crashed")[0].text
-    (noted,) = cell.ledger.of("accepted")
-    assert first in noted.items
-    return noted
+    (entry,) = cell.ledger.of("accepted")
+    assert first in entry.items
+    return entry
 
 
 class PublishPromises(PromiseKit):
+    """Tests of publishers that die, of oversized messages, and of a server that refuses publishes."""
+
     @Check("delivery", kills=True)
     @pytest.mark.parametrize("in_outage", [False, True], ids=["healthy", "outage"])
     async def test_what_a_dying_publisher_was_told_is_true(self, cell: Cell, in_outage: bool) -> None:
         await cell.register()
         calls = [cell.items(size) for size in (1, 1, 5, 50)]
-        noted = await _publish_and_die(cell, calls, in_outage, self.patience + self.takeover)
-        assert in_outage or len(noted.items) == 58, "a healthy broker accepts all messages"
-        await _until_stored(cell, noted.items, "in an outage" if in_outage else "just before their publisher died")
+        entry = await _publish_and_die(cell, calls, in_outage, self.patience + self.takeover)
+        assert in_outage or len(entry.items) == 58, "a healthy broker accepts all messages"
+        await _assert_all_arrive(cell, entry.items, "in an outage" if in_outage else "just before their publisher died")
 
     @Check("delivery")
     async def test_what_only_the_server_finds_too_large_is_refused_or_stored(self, cell: Cell) -> None:
@@ -132,9 +151,9 @@ class PublishPromises(PromiseKit):
             _message(name, cell.item("letter"), limit + MIB, stored=True),
             _message(name, cell.item("small")),
         ]
-        accepted = await _accepted(cell.client.connection(), messages)
+        accepted = await _publish_items(cell.client.connection(), messages)
         assert [item.key for item in accepted].count("small") == 2, "a message that is too large fails alone"
-        await _until_stored(cell, accepted, "although some are very large")
+        await _assert_all_arrive(cell, accepted, "although some are very large")
 
     @Check("delivery")
     async def test_a_refusal_of_the_server_reaches_the_publisher(self, cell: Cell) -> None:
@@ -143,22 +162,22 @@ class PublishPromises(PromiseKit):
         if refusing is None:
             if cell.broker.process_local or not (await _publish_and_die(cell, [], False, self.patience)).count:
                 pytest.skip("the broker connects to no server")
-            missing_hook(
+            report_missing_hook(
                 cell.broker,
                 f"only {type(self).__name__} can make its server refuse a publish. Give it a method refusing(broker, "
                 "name) that returns an async context manager, in which for example the queue is full",
             )
         accepted = list(await cell.publish(cell.item("before")))
-        refused = 0
+        refused_count = 0
         async with refusing:
-            for _ in range(_ROUNDS):
+            for _ in range(_MAX_PUBLISH_ROUNDS):
                 for size in (1, 20, 1):
-                    call = [_message(cell.site.name, item) for item in cell.items(size)]
-                    stored = await _accepted(cell.client.connection(), call)
+                    messages = [_message(cell.site.name, item) for item in cell.items(size)]
+                    stored = await _publish_items(cell.client.connection(), messages)
                     accepted += stored
-                    refused += size - len(stored)
-                if refused:
+                    refused_count += size - len(stored)
+                if refused_count:
                     break
                 await asyncio.sleep(0.2)
-        await _until_stored(cell, accepted, "while the server refused publishes")
-        assert refused, "the hook `refusing` has made the server refuse nothing"
+        await _assert_all_arrive(cell, accepted, "while the server refused publishes")
+        assert refused_count, "the hook `refusing` has made the server refuse nothing"

@@ -1,4 +1,10 @@
-"""Promises about messages that wait: for a retry, behind their key, or for a limit."""
+"""Conformance tests of the promises about messages that wait: for a retry, behind their key, or for a limit.
+
+Each test gets a `Cell`, which starts and kills worker processes, publishes items, and judges the promise that `Check`
+names. The second argument of `Cell.item` lists what the handler does at each delivery. "pause" asks for a retry in a
+second. "wait" raises an error whose retry no test outlasts, and "scatter" asks for such a retry with a random delay.
+"hold" blocks.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +18,17 @@ from streamfw import Limit
 from ._cell import Cell, Replica
 from ._ledger import Item
 from ._promise_kit import Check, PromiseKit
-from ._service import PAUSE
+from ._service import RETRY_DELAY_SECONDS
 
-LAST_ERROR: Final = "Outage: the kettle is away"
-_HOW: Final = ("restart", "move")
+LAST_ERROR: Final = "Outage: the kettle is away"  # the error of the step "wait", as health and the broker show it
+_REPLACEMENT_MODES: Final = ("restart", "move")
 
 
-async def _waiting_key(cell: Cell, backlog: int, **options: Any) -> tuple[tuple[Item, ...], tuple[Item, ...]]:
-    """Let one key wait for a retry with a backlog behind it. Return that, and 20 later messages of other keys."""
+async def _block_one_key(cell: Cell, backlog: int, **options: Any) -> tuple[tuple[Item, ...], tuple[Item, ...]]:
+    """Let one key wait for a retry, with `backlog` messages behind it.
+
+    Return those, and 20 later messages of other keys.
+    """
     await cell.start(workers=4, **options)
     (first,) = await cell.publish(cell.item("hot-key", "wait"))
     await cell.until_ended(first)
@@ -27,26 +36,35 @@ async def _waiting_key(cell: Cell, backlog: int, **options: Any) -> tuple[tuple[
 
 
 async def _judge_other_keys(cell: Cell, feature: str, **options: Any) -> None:
+    """Judge whether other keys are handled while one waits, for a subscriber with these options.
+
+    Skip the test if the build refuses them. `feature` names them in that message.
+    """
     cell.requires(feature, **options)
     cell.judged_with = options
-    _, others = await _waiting_key(cell, 5, **options)
+    _, others = await _block_one_key(cell, 5, **options)
     await cell.judge_soon("waiting key", "the other keys are handled", lambda: cell.has_handled(others))
 
 
-async def _replace(cell: Cell, member: Replica, how: str, **options: Any) -> Replica:
-    """Return a process that has taken the place of this one."""
-    if how == "restart":
-        await cell.stop(member)
+async def _replace_process(cell: Cell, replica: Replica, mode: str, **options: Any) -> Replica:
+    """Replace a process, and return its successor.
+
+    In `mode` "restart" the old one stops first, and in "move" they overlap.
+    """
+    if mode == "restart":
+        await cell.stop(replica)
         return await cell.start(**options)
     successor = await cell.start(**options)
-    await cell.stop(member)
+    await cell.stop(replica)
     return successor
 
 
 class WaitingPromises(PromiseKit):
+    """Tests that a waiting message blocks no others, and that its delay, attempts and error outlast its process."""
+
     @Check("waiting key")
     async def test_a_waiting_key_holds_back_no_other(self, cell: Cell) -> None:
-        behind, others = await _waiting_key(cell, 5000 if cell.ordered and cell.keeps("any backlog") else 600)
+        behind, others = await _block_one_key(cell, 5000 if cell.ordered and cell.keeps("any backlog") else 600)
         await cell.until_handled(others if cell.ordered else behind + others)
         if cell.ordered:
             assert cell.handled().keys() == set(others)
@@ -74,20 +92,20 @@ class WaitingPromises(PromiseKit):
 
     @Check("any backlog")
     async def test_a_backlog_beyond_held_is_passed_over_or_named(self, cell: Cell) -> None:
-        _, others = await _waiting_key(cell, 1500 if cell.ordered else 200, held=50)
+        _, others = await _block_one_key(cell, 1500 if cell.ordered else 200, held=50)
         if not cell.keeps("any backlog"):
             await cell.until_state("held", "hot-key", LAST_ERROR, ok=False)
         await cell.judge_soon("any backlog", "the other keys are handled", lambda: cell.has_handled(others))
 
     @Check("pause lasts")
-    @pytest.mark.parametrize("how", _HOW)
+    @pytest.mark.parametrize("how", _REPLACEMENT_MODES)
     async def test_a_pause_outlasts_its_process(self, cell: Cell, how: str) -> None:
-        member = await cell.start(attempts=3)
+        replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "wait"))
         await cell.until_ended(item)
         behind = await cell.publish(cell.item("key"))
         for _ in range(3 if cell.keeps("pause lasts") else 1):
-            member = await _replace(cell, member, how, attempts=3)
+            replica = await _replace_process(cell, replica, how, attempts=3)
             await cell.fence()
         if not cell.keeps("pause lasts"):
             await cell.until_ended(item, times=2)
@@ -98,65 +116,70 @@ class WaitingPromises(PromiseKit):
         assert not (cell.ordered and cell.has_handled(behind)), "a later message of the key has overtaken"
 
     @Check("count lasts")
-    @pytest.mark.parametrize("how", _HOW)
+    @pytest.mark.parametrize("how", _REPLACEMENT_MODES)
     async def test_the_count_outlasts_its_process(self, cell: Cell, how: str) -> None:
-        member = await cell.start(attempts=3)
+        replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "pause" if cell.keeps("count lasts") else "pause wait"))
         if not cell.keeps("count lasts"):
             await cell.until_ended(item, times=2)
-            await _replace(cell, member, how, attempts=3)
+            await _replace_process(cell, replica, how, attempts=3)
             await cell.until_ended(item, times=3)
             cell.judge("count lasts", cell.attempts(item)[:3] == [1, 2, 3], cell.attempts(item))
             return
         for times in (1, 2):
             await cell.until_ended(item, times)
-            member = await _replace(cell, member, how, attempts=3)
+            replica = await _replace_process(cell, replica, how, attempts=3)
         await cell.until_ended(item, times=3)
         cell.judge("count lasts", cell.attempts(item)[:3] == [1, 2, 3], f"the attempts were {cell.attempts(item)}")
         await cell.until_dead(item)
         assert cell.attempts(item) == [1, 2, 3]
         if cell.keeps("pause lasts"):
-            assert all(later.time - one.time > 0.99 * PAUSE for one, later in pairwise(cell.begins(item)))
+            assert all(
+                later.time - earlier.time > 0.99 * RETRY_DELAY_SECONDS for earlier, later in pairwise(cell.begins(item))
+            )
 
     @Check("last error")
     async def test_a_waiting_retry_keeps_its_last_error(self, cell: Cell) -> None:
-        member = await cell.start(attempts=3)
-        await cell.publish(cell.item("key", "wait hold"))  # where it comes again at once, it has no new error
+        replica = await cell.start(attempts=3)
+        # If the broker delivers it again at once, "hold" prevents a new error.
+        await cell.publish(cell.item("key", "wait hold"))
         state = "held" if cell.ordered else "retrying"
         await cell.until_state(state, LAST_ERROR)
-        await _replace(cell, member, "restart", attempts=3)
+        await _replace_process(cell, replica, "restart", attempts=3)
 
-        async def is_known() -> bool:
+        async def is_error_known() -> bool:
             return cell.is_in(state, LAST_ERROR) or any(LAST_ERROR in error for error in await cell.stored_errors())
 
-        await cell.judge_soon("last error", "the new process or `Retrying.retries` has the error", is_known)
+        await cell.judge_soon("last error", "the new process or `Retrying.retries` has the error", is_error_known)
 
     @Check("many restarts")
     async def test_a_retry_waits_through_many_restarts(self, cell: Cell) -> None:
         """There are more restarts than the deliveries that servers commonly allow."""
         cell.needs("pause lasts")
-        member = await cell.start(attempts=3)
+        replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "wait"))
         await cell.until_ended(item)
         behind = await cell.publish(cell.item("key"))
         for _ in range(25):
-            member = await _replace(cell, member, "restart", attempts=3)
+            replica = await _replace_process(cell, replica, "restart", attempts=3)
             await cell.fence()
-        letters = list(await cell.letters())
+        dead_letters = list(await cell.letters())
         overtaken = cell.ordered and cell.has_handled(behind)
-        kept = cell.attempts(item) == [1] and not letters and not overtaken
-        cell.judge("many restarts", kept, f"attempts {cell.attempts(item)}, dead letters {letters}, {overtaken=}")
+        kept = cell.attempts(item) == [1] and not dead_letters and not overtaken
+        cell.judge("many restarts", kept, f"attempts {cell.attempts(item)}, dead letters {dead_letters}, {overtaken=}")
 
     @Check("many retries")
     async def test_many_retries_outlast_their_process(self, cell: Cell) -> None:
-        cell.needs("many retries")  # the limit of an exception may be above this number
-        member = await cell.start(attempts=3, workers=8)
+        cell.needs("many retries")  # an exemption's limit may be above the number of retries here
+        replica = await cell.start(attempts=3, workers=8)
         items = await cell.publish(*cell.items(2500, act="scatter"))
         await cell.until("each has failed once", lambda: len(cell.ledger.by_item("end")) == len(items))
-        await _replace(cell, member, "restart", attempts=3, workers=8)
+        await _replace_process(cell, replica, "restart", attempts=3, workers=8)
         await cell.fence()
         await cell.stay_quiet()
-        begun = cell.ledger.by_item("begin")
-        early = sum(len(begun[item]) > 1 for item in items)
-        cell.judge("many retries", not early, f"{early} of {len(items)} retries came before the end of their pause")
+        starts = cell.ledger.by_item("begin")
+        early_count = sum(len(starts[item]) > 1 for item in items)
+        cell.judge(
+            "many retries", not early_count, f"{early_count} of {len(items)} retries came before the end of their pause"
+        )
         assert not await cell.letters()

@@ -1,4 +1,8 @@
-"""Publishing: what is preserved, and what is refused."""
+"""Conformance tests of `Connection.publish`: what a broker preserves, and what it refuses.
+
+``self.member(broker, name)`` opens a connection with one source. Its `Member.take` fetches a number of deliveries. A
+publish returns one result per message, an error or None. An empty sequence means that all were accepted.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,9 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.errors import PublishError, Rejected, TooLarge
 from streamfw.message import Headers, Outgoing
 
-from ._kit import MIB, ConformanceKit, Member, answers_for, bodies, errors_of, ids, numbered, outgoing
+from ._kit import MIB, ConformanceKit, Member, bodies, errors_of, ids, numbered, outgoing, result_per_message
 
+# The headers of one message each. A broker must preserve or refuse each of these cases, and each of `KEYS`.
 HEADERS: tuple[tuple[tuple[str, bytes | None], ...], ...] = (
     (("plain", b"text"),),
     (("empty", b""),),
@@ -35,25 +40,29 @@ KEYS = ("", "k", "ünïcödé €", "with\x00nul", "x" * 1000, '"; drop table x;
 
 
 class PublishingConformance(ConformanceKit):
+    """Tests of bodies, headers, keys, limits, delays and priorities."""
+
     async def test_headers_survive_byte_for_byte_or_are_refused(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as member:
             messages = [outgoing(name, key="one", headers=Headers.of(pairs)) for pairs in HEADERS]
-            arrived = await self._accepted(member, messages)
+            arrived = await self._publish_and_compare(member, messages)
             for message in arrived:
                 assert message.headers.pairs, "only a message with headers was sent"
-            assert any(m.headers.pairs == HEADERS[0] for m in arrived), "plain text headers travel on every broker"
+            assert any(message.headers.pairs == HEADERS[0] for message in arrived), (
+                "plain text headers travel on every broker"
+            )
 
     async def test_keys_survive_or_are_refused(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as member:
             messages = [outgoing(name, key=key) for key in (None, *KEYS)]
-            arrived = await self._accepted(member, messages)
+            arrived = await self._publish_and_compare(member, messages)
             assert {None, "k"} <= {message.key for message in arrived}, "these travel on every broker"
 
-    async def _accepted(self, member: Member, messages: list[Outgoing]) -> list[Outgoing]:
-        """Publish in one call. The accepted messages arrive unchanged."""
-        answers = answers_for(messages, await member.connection.publish(messages))
-        accepted = [m for m, answer in zip(messages, answers, strict=True) if answer is None]
-        assert all(isinstance(error, Rejected) for error in errors_of(answers)), "what cannot travel is `Rejected`"
+    async def _publish_and_compare(self, member: Member, messages: list[Outgoing]) -> list[Outgoing]:
+        """Publish `messages` in one call, assert that the accepted ones arrive unchanged, and return those."""
+        results = result_per_message(messages, await member.connection.publish(messages))
+        accepted = [message for message, result in zip(messages, results, strict=True) if result is None]
+        assert all(isinstance(error, Rejected) for error in errors_of(results)), "what cannot travel is `Rejected`"
         taken = {delivery.message_id: delivery for delivery in await member.take(len(accepted))}
         for message in accepted:
             delivery = taken[message.message_id]
@@ -79,11 +88,11 @@ class PublishingConformance(ConformanceKit):
         async with self.member(broker, name) as member:
             bad = self.unpublishable(broker, name)
             good = [outgoing(name, body, key="one") for body in numbered(100)]
-            answers = await member.connection.publish([*good[:50], bad, *good[50:]])
-            assert len(answers) == 101, "one answer for each message"
-            assert isinstance(answers[50], PublishError)
-            assert bad.message_id in str(answers[50])
-            assert errors_of(answers) == [answers[50]]
+            results = await member.connection.publish([*good[:50], bad, *good[50:]])
+            assert len(results) == 101, "one answer for each message"
+            assert isinstance(results[50], PublishError)
+            assert bad.message_id in str(results[50])
+            assert errors_of(results) == [results[50]]
             taken = await member.take(100)
             assert ids(taken) == [message.message_id for message in good]
             await member.acknowledge(taken)
@@ -94,9 +103,13 @@ class PublishingConformance(ConformanceKit):
             calls = [[outgoing(name, body) for body in numbered(1 + number % 3)] for number in range(40)]
             bad = self.unpublishable(broker, name)
             calls[17].append(bad)
-            results = await asyncio.gather(*(member.connection.publish(call) for call in calls))
-            for call, answers in zip(calls, results, strict=True):
-                failed = [m for m, error in zip(call, answers_for(call, answers), strict=True) if error is not None]
+            results_by_call = await asyncio.gather(*(member.connection.publish(call) for call in calls))
+            for call, results in zip(calls, results_by_call, strict=True):
+                failed = [
+                    message
+                    for message, error in zip(call, result_per_message(call, results), strict=True)
+                    if error is not None
+                ]
                 assert failed == ([bad] if bad in call else [])
             expected = [message.message_id for call in calls for message in call if message is not bad]
             taken = await member.take(len(expected))
@@ -107,8 +120,8 @@ class PublishingConformance(ConformanceKit):
         async with self.member(broker, name) as member:
             limit = capabilities.max_body
             at_limit = bytes(16 * MIB if limit is None else limit)
-            answers = errors_of(await member.connection.publish([outgoing(name, at_limit)]))
-            assert answers == [], "the limit itself is allowed, and without one there is none at 16 MiB"
+            errors = errors_of(await member.connection.publish([outgoing(name, at_limit)]))
+            assert errors == [], "the limit itself is allowed, and without one there is none at 16 MiB"
             if limit is not None:
                 (error,) = await member.connection.publish([outgoing(name, bytes(limit + 1))])
                 assert type(error) is TooLarge
@@ -123,48 +136,48 @@ class PublishingConformance(ConformanceKit):
             await member.expect_nothing(self.quiet / 2)
 
     async def test_one_message_for_several_names(self, broker: Broker, name: str) -> None:
-        async with self.member(broker, f"{name}.a") as a, self.member(broker, f"{name}.b") as b:
+        async with self.member(broker, f"{name}.a") as member_a, self.member(broker, f"{name}.b") as member_b:
             messages = [outgoing(f"{name}.{'ab'[number % 2]}", body) for number, body in enumerate(numbered(10))]
-            assert errors_of(await a.connection.publish(messages)) == []
-            for member, first in ((a, 0), (b, 1)):
+            assert errors_of(await member_a.connection.publish(messages)) == []
+            for member, first in ((member_a, 0), (member_b, 1)):
                 taken = await member.take(5)
                 assert sorted(bodies(taken)) == numbered(10)[first::2]
                 await member.acknowledge(taken)
 
     async def test_a_delay_is_kept_or_refused(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         async with self.member(broker, name) as member:
-            before = time.monotonic()
-            answers = await member.connection.publish([outgoing(name, b"later", delay=0.7), outgoing(name, b"now")])
-            after = time.monotonic()
+            before_publish = time.monotonic()
+            results = await member.connection.publish([outgoing(name, b"later", delay=0.7), outgoing(name, b"now")])
+            after_publish = time.monotonic()
             taken = await member.take(1)
             assert bodies(taken) == [b"now"]
             if capabilities.delay is None:
-                (error,) = errors_of(answers)
+                (error,) = errors_of(results)
                 assert type(error) is Rejected, "a broker without delays must say so, not deliver at once"
             else:
-                assert errors_of(answers) == []
+                assert errors_of(results) == []
                 taken += await member.take(1)
                 assert bodies(taken) == [b"now", b"later"]
-                assert time.monotonic() - before >= 0.7, "never early"
-                assert time.monotonic() - after <= 0.7 + capabilities.delay + self.grace, "nor much too late"
+                assert time.monotonic() - before_publish >= 0.7, "never early"
+                assert time.monotonic() - after_publish <= 0.7 + capabilities.delay + self.grace, "nor much too late"
             await member.acknowledge(taken)
 
     async def test_priorities_where_there_are_any(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         async with self.member(broker, name) as member:
-            order = [5, 0, 9, 1, 0, -3, 5]
-            messages = [outgoing(name, b"%d" % p, priority=p, key="one") for p in order]
+            priorities = [5, 0, 9, 1, 0, -3, 5]
+            messages = [outgoing(name, b"%d" % priority, priority=priority, key="one") for priority in priorities]
             assert errors_of(await member.connection.publish(messages)) == []
-            taken = await member.take(len(order))
-            expected = sorted(order) if capabilities.priorities else order
+            taken = await member.take(len(priorities))
+            expected = sorted(priorities) if capabilities.priorities else priorities
             assert [int(body) for body in bodies(taken)] == expected, "without priorities, the order is that published"
             await member.acknowledge(taken)
 
     async def test_blocked_publishes_are_answered(self, broker: Broker, name: str) -> None:
-        """A thousand concurrent publishes end, each with its own answer."""
+        """A thousand concurrent publishes all return, each with its own result."""
         async with self.member(broker, name) as member:
             messages = [outgoing(name, body) for body in numbered(1000)]
-            results = await asyncio.gather(*(member.connection.publish([message]) for message in messages))
-            assert [errors_of(answers) for answers in results] == [[]] * 1000
+            results_by_call = await asyncio.gather(*(member.connection.publish([message]) for message in messages))
+            assert [errors_of(results) for results in results_by_call] == [[]] * 1000
             taken = await member.take(1000)
             assert len(set(ids(taken))) == 1000
             await member.acknowledge(taken)

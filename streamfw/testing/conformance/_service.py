@@ -1,4 +1,8 @@
-"""The app of one process. Its handlers do what a message's `act` says, and write each step into the ledger."""
+"""The app that a worker process of the promise tests runs.
+
+The test describes the process with a `ProcessPlan`, and the process builds a `Service` from it. Its handlers do what
+the `act` of a message (an `Item`) says, and record each step in the `Ledger`, a file that the test reads.
+"""
 
 from __future__ import annotations
 
@@ -15,31 +19,31 @@ from typing import Annotated, Any, Final
 
 from streamfw import App, Attempt, Backoff, DeadLetter, Drop, PartialFailure, Reject, Retry
 
-from ._ledger import MAIN, Item, Ledger
+from ._ledger import MAIN_GROUP, Item, Ledger
 from ._sockets import break_connections
 
-PAUSE: Final = 1.0
-"""Seconds of a pause that a test waits for. A broker may keep shorter ones in the process."""
-SHORT: Final = 1.0
-"""Seconds of a lease that a test lets end."""
-LONG: Final = 600.0
-"""Seconds of a lease or a pause that no test outlasts."""
+RETRY_DELAY_SECONDS: Final = 1.0
+"""A retry delay that a test waits for. A broker may keep shorter ones in the process."""
+SHORT_LEASE_SECONDS: Final = 1.0
+"""A lease that a test lets expire."""
+LONG_SECONDS: Final = 600.0
+"""A lease or a retry delay that no test outlasts."""
 
 
 class Failure(Exception):
-    pass
+    """An ordinary error of a handler, which is retried with the subscriber's backoff."""
 
 
 class Outage(Exception):
-    pass
+    """An error whose retry is delayed for longer than any test lasts."""
 
 
 class Hopeless(Exception):
-    pass
+    """An error that makes its message a dead letter at once."""
 
 
 @dataclass
-class Site:
+class Workspace:
     """What one test owns: the name of its queue, and a directory for the ledger and the log."""
 
     name: str
@@ -47,21 +51,24 @@ class Site:
 
 
 @dataclass(kw_only=True)
-class Plan(ABC):
-    """One process.
+class ProcessPlan(ABC):
+    """The description of one worker process. It is pickled and sent to that process.
 
-    - `options`: those of ``@subscriber``. Without `groups`, it only publishes.
-    - `drain`: its drain timeout.
-    - `lease`: short, if it will be killed. `static`: it may replace a killed process at once. Both are hints for a plan
-      that knows its broker's options.
+    - `options`: those of ``@subscriber``.
+    - `groups`: it has one subscriber for each. Without any, it only publishes.
+    - `drain`: its drain timeout, in seconds.
+    - `lease`: in seconds. It is short if the process will be killed.
+    - `static`: it may replace a killed process at once.
+
+    `lease` and `static` are hints for a subclass that knows its broker's options.
     """
 
-    site: Site
+    site: Workspace
     name: str = ""
     options: dict[str, Any] = field(default_factory=dict[str, Any])
-    groups: tuple[str, ...] = (MAIN,)
+    groups: tuple[str, ...] = (MAIN_GROUP,)
     drain: float = 120
-    lease: float = LONG
+    lease: float = LONG_SECONDS
     static: bool = False
 
     @property
@@ -73,6 +80,7 @@ class Plan(ABC):
         """Return its service. Without a ledger, the app can be built and can publish."""
 
     async def serve(self, stop: asyncio.Event) -> None:
+        """Run the service until `stop` is set, and record "stopped", or "crashed" after an error."""
         with closing(Ledger(self.directory / "ledger")) as ledger:
             try:
                 await self.service(ledger).run(stop)
@@ -83,32 +91,35 @@ class Plan(ABC):
 
 
 class Service:
-    def __init__(self, plan: Plan, ledger: Ledger | None, **settings: Any) -> None:
+    """An `App` whose handlers follow the `act` of each item, and record what they do in the ledger."""
+
+    def __init__(self, plan: ProcessPlan, ledger: Ledger | None, **settings: Any) -> None:
         """`settings` are those of the app, with its brokers."""
         self._plan = plan
         self._ledger = ledger
         self.app = App(name=plan.site.name, watchdog=None, drain_timeout=plan.drain, **settings)
 
     def subscribe(self, source: object, group: str, **options: Any) -> None:
+        """Add a subscriber of `source` for `group`, with the plan's options and these."""
         options = {"backoff": Backoff(first=0.05, max=0.2), **self._plan.options, **options}
-        options["on_error"] = {Outage: Retry(after=LONG), Hopeless: DeadLetter}
+        options["on_error"] = {Outage: Retry(after=LONG_SECONDS), Hopeless: DeadLetter}
         handler = self._batch_handler(group) if "batch" in options else self._handler(group)
         self.app.subscriber(source, group=f"{group}_{self._plan.site.name}", **options)(handler)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run until the event is set, and note each change of the health and of the last subscriber's state."""
+        """Run until `stop` is set, and record each change of the health and of the last subscriber's state."""
         async with self.app.running():
-            self._note("started")
-            known: object = None
+            self._record("started")
+            last_recorded: object = None
             while not stop.is_set():
                 health = self.app.health()
                 *_, diagnosis = (state for name, state in health.states.items() if not name.startswith("relay_"))
-                if (health.ok, diagnosis) != known:
-                    known = health.ok, diagnosis
-                    self._note("health", text=f"{diagnosis.state}: {diagnosis.reason}", count=int(health.ok))
+                if (health.ok, diagnosis) != last_recorded:
+                    last_recorded = health.ok, diagnosis
+                    self._record("health", text=f"{diagnosis.state}: {diagnosis.reason}", count=int(health.ok))
                 await asyncio.sleep(0.1)
 
-    def _note(self, kind: str, *items: Item, **facts: Any) -> None:
+    def _record(self, kind: str, *items: Item, **facts: Any) -> None:
         assert self._ledger is not None
         self._ledger.note(kind, *items, replica=self._plan.name, **facts)
 
@@ -121,37 +132,41 @@ class Service:
 
     def _batch_handler(self, group: str) -> Callable[..., object]:
         async def handle(items: list[Item]) -> None:
-            self._note("batch", *items)
+            self._record("batch", *items)
             failed: dict[int, Exception] = {}
-            for place, item in enumerate(items):
+            for index, item in enumerate(items):
                 try:
                     await self._handle(item, 0, group)
                 except Failure as error:
-                    failed[place] = error
+                    failed[index] = error
             if failed:
                 raise PartialFailure(failed)
 
         return handle
 
-    def _is_open(self) -> bool:
+    def _is_gate_open(self) -> bool:
+        """Return whether the test has called `Cell.open_gate`, which creates this file."""
         return (self._plan.directory / "open").exists()
 
-    async def _gate(self) -> None:
-        while not self._is_open():  # noqa: ASYNC110, another process opens it
+    async def _wait_for_gate(self) -> None:
+        while not self._is_gate_open():  # noqa: ASYNC110, another process opens it
             await asyncio.sleep(0.05)
 
     async def _handle(self, item: Item, attempt: int, group: str) -> None:
-        self._note("begin", item, group=group, count=attempt)
+        self._record("begin", item, group=group, count=attempt)
         try:
-            await self._act(self._step(item, group), item)
-            self._note("handled", item, group=group)
+            await self._perform_step(self._current_step(item, group), item)
+            self._record("handled", item, group=group)
         finally:
-            self._note("end", item, group=group)
+            self._record("end", item, group=group)
 
-    def _step(self, item: Item, group: str) -> str:
-        """`act` has a step for each delivery, and its last step repeats."""
+    def _current_step(self, item: Item, group: str) -> str:
+        """Return the step for this delivery of `item`.
+
+        `act` has one word for each delivery, and its last word repeats. Only the main group follows it.
+        """
         steps = item.act.split()
-        if not steps or group != MAIN:
+        if not steps or group != MAIN_GROUP:
             return "pass"
         if len(steps) == 1:
             return steps[0]
@@ -159,27 +174,28 @@ class Service:
         deliveries = len(self._ledger.by_item("begin", group)[item])
         return steps[min(deliveries, len(steps)) - 1]
 
-    async def _act(self, step: str, item: Item) -> None:
+    async def _perform_step(self, step: str, item: Item) -> None:
+        """Do what `step` says. Any other word, such as "pass", does nothing, so the message is acknowledged."""
         match step:
             case "hold":
-                await self._gate()
+                await self._wait_for_gate()
             case "nap":
                 await asyncio.sleep(0.05)
-            case "kill" if not self._is_open():
+            case "kill" if not self._is_gate_open():
                 await asyncio.sleep(0)
                 os.kill(os.getpid(), signal.SIGKILL)
             case "cut":
-                self._note("cut", count=break_connections())
+                self._record("cut", count=break_connections())
             case "fail":
                 raise Failure("out of tea")
             case "hopeless":
                 raise Hopeless("no such order")
             case "pause":
-                raise Retry(after=PAUSE)
+                raise Retry(after=RETRY_DELAY_SECONDS)
             case "wait":
                 raise Outage("the kettle is away")
             case "scatter":
-                raise Retry(after=random.uniform(LONG, 1.4 * LONG))
+                raise Retry(after=random.uniform(LONG_SECONDS, 1.4 * LONG_SECONDS))
             case "uncounted":
                 raise Retry(after=0.05, counted=False)
             case "drop":

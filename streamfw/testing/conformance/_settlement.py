@@ -1,4 +1,9 @@
-"""Outcomes of deliveries."""
+"""Conformance tests of `Source.settle`: what each outcome does to a delivery. Also of dead letters and transactions.
+
+``self.member(broker, name)`` opens a connection with one source, like one process of a group. Its `Member.take` fetches
+a number of deliveries. ``self.another(broker)`` is the broker as a second process configures it. `needs` skips a test
+if the broker lacks a feature.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from typing import Any
 import pytest
 
 from streamfw.broker import Broker, Capabilities, Delivery, Settlement
-from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
+from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.calls.wrappers import dead_letter_of
 from streamfw.errors import BrokerRefused, SettleError, Unsupported
@@ -21,9 +26,16 @@ from ._kit import ConformanceKit, Member, bodies, errors_of, ids, needs, numbere
 
 
 class SettlementConformance(ConformanceKit):
+    """Tests of acknowledgements, retries, releases and dead letters."""
+
     @asynccontextmanager
-    async def _one_taken(self, broker: Broker, name: str, **options: Any) -> AsyncIterator[tuple[Member, list[str]]]:
-        """A member whose messages the test settles. Afterwards, asserts that nothing came back."""
+    async def _member_with_three_messages(
+        self, broker: Broker, name: str, **options: Any
+    ) -> AsyncIterator[tuple[Member, list[str]]]:
+        """Yield a member, and the ids of three messages that wait for it. The test must settle them all.
+
+        Afterwards, assert that none comes back, to this member or to its successor.
+        """
         async with self.member(broker, name, **options) as member:
             yield member, await member.send(name, *numbered(3), key="one")
             await member.expect_nothing(self.quiet)
@@ -32,11 +44,11 @@ class SettlementConformance(ConformanceKit):
 
     @pytest.mark.parametrize("outcome", [ACK, Ack(), Drop()], ids=["ACK", "Ack()", "Drop()"])
     async def test_what_ended_does_not_come_back(self, broker: Broker, name: str, outcome: Outcome) -> None:
-        async with self._one_taken(broker, name) as (member, _):
+        async with self._member_with_three_messages(broker, name) as (member, _):
             assert await member.settle(await member.take(3), outcome) == []
 
     async def test_settling_in_any_order(self, broker: Broker, name: str) -> None:
-        async with self._one_taken(broker, name) as (member, _):
+        async with self._member_with_three_messages(broker, name) as (member, _):
             first, second, third = await member.take(3)
             await member.acknowledge([third])
             await member.acknowledge([second, first])
@@ -48,19 +60,19 @@ class SettlementConformance(ConformanceKit):
         async with self.member(broker, name) as member:
             await member.send(name, *numbered(8), key="one")
             taken = await member.take(8)
-            for places in ((0, 2, 4), (5, 6, 7)):
-                await member.acknowledge(taken[place] for place in places)
+            for indexes in ((0, 2, 4), (5, 6, 7)):
+                await member.acknowledge(taken[index] for index in indexes)
                 await member.flush()
         async with self.member(self.another(broker), name) as successor:
-            again: list[Delivery] = []
-            while not {b"1", b"3"} <= set(bodies(again)):
-                again += await successor.take(1)
-                await successor.acknowledge(again[-1:])
-            assert bodies(again)[0] == b"1"
-            assert len(again) == 2 or capabilities.settlement == "positional"
+            redelivered: list[Delivery] = []
+            while not {b"1", b"3"} <= set(bodies(redelivered)):
+                redelivered += await successor.take(1)
+                await successor.acknowledge(redelivered[-1:])
+            assert bodies(redelivered)[0] == b"1"
+            assert len(redelivered) == 2 or capabilities.settlement == "positional"
 
     async def test_settling_twice_changes_nothing(self, broker: Broker, name: str) -> None:
-        async with self._one_taken(broker, name) as (member, _):
+        async with self._member_with_three_messages(broker, name) as (member, _):
             taken = await member.take(3)
             await member.acknowledge(taken)
             for error in await member.settle(taken):
@@ -69,33 +81,35 @@ class SettlementConformance(ConformanceKit):
                 assert error.delivery.message_id in str(error)
 
     async def test_settling_nothing(self, broker: Broker, name: str) -> None:
-        async with self._one_taken(broker, name) as (member, _):
+        async with self._member_with_three_messages(broker, name) as (member, _):
             assert await member.settle([]) == []
             await member.acknowledge(await member.take(3))
 
     async def test_an_outcome_not_declared_is_refused(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """`Unsupported` is raised and nothing is settled. The runtime never does this, so it is a mistake that must be
-        visible."""
-        absent: list[Outcome] = []
-        absent += [] if capabilities.retry else [Retry(0.0)]
-        absent += [] if capabilities.release else [RELEASE]
-        absent += [] if capabilities.dead_letter else [DeadLetter("no")]
-        needs(absent, "undeclared outcome")
-        async with self._one_taken(broker, name) as (member, _):
-            first, *rest = await member.take(3)
-            for outcome in absent:
+        """An outcome that the broker does not declare raises `Unsupported`, and nothing of that call is settled.
+
+        The runtime never sends one, so it is a mistake that must be visible.
+        """
+        undeclared: list[Outcome] = []
+        undeclared += [] if capabilities.retry else [Retry(0.0)]
+        undeclared += [] if capabilities.release else [RELEASE]
+        undeclared += [] if capabilities.dead_letter else [DeadLetter("no")]
+        needs(undeclared, "undeclared outcome")
+        async with self._member_with_three_messages(broker, name) as (member, _):
+            first, *others = await member.take(3)
+            for outcome in undeclared:
                 with pytest.raises(Unsupported):
-                    await member.source.settle([Settlement(first, ACK), Settlement(rest[0], outcome)])
-            await member.acknowledge([first, *rest])
+                    await member.source.settle([Settlement(first, ACK), Settlement(others[0], outcome)])
+            await member.acknowledge([first, *others])
 
     async def test_a_retry_comes_back_and_counts(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         needs(capabilities.retry, "retries of its own")
-        async with self._one_taken(broker, name) as (member, sent):
+        async with self._member_with_three_messages(broker, name) as (member, sent_ids):
             taken = await member.take(3)
             for attempt in (1, 2, 3):
-                assert ids(taken) == sent, "at once and together: they keep their order"
+                assert ids(taken) == sent_ids, "at once and together: they keep their order"
                 assert [delivery.attempt for delivery in taken] == [attempt] * 3
                 assert bodies(taken) == numbered(3)
                 assert await member.settle(taken, Retry(0.0)) == []
@@ -119,50 +133,53 @@ class SettlementConformance(ConformanceKit):
     async def test_the_pause_of_a_retry(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         if not capabilities.retry or capabilities.delay is None:
             pytest.skip("the broker has no pauses of its own")
-        async with self._one_taken(broker, name) as (member, sent):
+        async with self._member_with_three_messages(broker, name) as (member, sent_ids):
             taken = await member.take(3)
-            before = time.monotonic()
+            before_settle = time.monotonic()
             assert await member.settle(taken[:1], Retry(0.7)) == []
-            after = time.monotonic()
-            again = await member.take(1)
-            assert time.monotonic() - before >= 0.7, "never early"
-            assert time.monotonic() - after <= 0.7 + capabilities.delay + self.grace, "nor much too late"
-            assert (ids(again), again[0].attempt) == (sent[:1], 2)
-            taken[:1] = again
+            after_settle = time.monotonic()
+            redelivered = await member.take(1)
+            assert time.monotonic() - before_settle >= 0.7, "never early"
+            assert time.monotonic() - after_settle <= 0.7 + capabilities.delay + self.grace, "nor much too late"
+            assert (ids(redelivered), redelivered[0].attempt) == (sent_ids[:1], 2)
+            taken[:1] = redelivered
             await member.acknowledge(taken)
 
     async def test_a_release_comes_back_uncounted(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         needs(capabilities.release, "release of single messages")
-        async with self._one_taken(broker, name) as (member, sent):
+        async with self._member_with_three_messages(broker, name) as (member, sent_ids):
             taken = await member.take(3)
             await member.acknowledge(taken[:1])
             assert await member.settle(taken[1:], RELEASE) == []
             taken = await member.take(2)
-            assert ids(taken) == sent[1:]
+            assert ids(taken) == sent_ids[1:]
             assert [delivery.attempt for delivery in taken] == [1, 1]
             await member.acknowledge(taken)
 
     async def test_outcomes_mixed_in_one_group(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        async with self._one_taken(broker, name) as (member, sent):
-            acked, odd, dropped = await member.take(3)
+        async with self._member_with_three_messages(broker, name) as (member, sent_ids):
+            acked, returned, dropped = await member.take(3)
             outcome = Retry(0.0) if capabilities.retry else RELEASE if capabilities.release else ACK
-            group = [Settlement(acked, ACK), Settlement(odd, outcome), Settlement(dropped, Drop())]
-            assert list(await member.source.settle(group)) == []
+            settlements = [Settlement(acked, ACK), Settlement(returned, outcome), Settlement(dropped, Drop())]
+            assert list(await member.source.settle(settlements)) == []
             if outcome is not ACK:
-                again = await member.take(1)
-                assert ids(again) == sent[1:2]
-                await member.acknowledge(again)
+                redelivered = await member.take(1)
+                assert ids(redelivered) == sent_ids[1:2]
+                await member.acknowledge(redelivered)
 
     async def test_attempts_after_a_cut_and_in_another_process(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """The next receiver sees durable attempts. Other counts belong to one process."""
-        durable = capabilities.attempts == "durable"
+        """With ``attempts="durable"``, the next process sees the count of attempts.
+
+        Other counts belong to one process.
+        """
+        is_durable = capabilities.attempts == "durable"
         async with self.member(broker, name) as member:
             await member.send(name, b"x")
             for attempt in (1, 2):
                 (delivery,) = await member.take(1)
-                assert delivery.attempt == attempt or not durable
+                assert delivery.attempt == attempt or not is_durable
                 if capabilities.retry:
                     assert await member.settle([delivery], Retry(0.0)) == []
                     await member.flush()
@@ -171,26 +188,29 @@ class SettlementConformance(ConformanceKit):
                     break
         async with self.member(self.another(broker), name) as successor:
             (delivery,) = await successor.take(1)
-            assert delivery.attempt == (3 if capabilities.retry else 1) if durable else delivery.attempt >= 1
+            assert delivery.attempt == (3 if capabilities.retry else 1) if is_durable else delivery.attempt >= 1
             await successor.acknowledge([delivery])
 
     async def test_a_retry_in_the_process_counts_once(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """A broker need not store a noted attempt. If it does, it must not add the attempts that it had counted."""
+        """A broker need not store an attempt of `Source.note_attempt`.
+
+        If it does, it must not add those that it had counted.
+        """
         async with self.member(broker, name) as member:
             await member.send(name, b"x")
             (delivery,) = await member.take(1)
             if capabilities.retry:
                 assert await member.settle([delivery], Retry(0.0)) == []
                 (delivery,) = await member.take(1)
-            least = delivery.attempt if capabilities.attempts == "durable" else 1
-            noted = delivery.attempt + 1
-            delivery.attempt = noted
+            min_attempt = delivery.attempt if capabilities.attempts == "durable" else 1
+            noted_attempt = delivery.attempt + 1
+            delivery.attempt = noted_attempt
             member.source.note_attempt(delivery)
         async with self.member(self.another(broker), name) as successor:
             (delivery,) = await successor.take(1)
-            assert least <= delivery.attempt <= noted
+            assert min_attempt <= delivery.attempt <= noted_attempt
             await successor.acknowledge([delivery])
 
     async def test_a_dead_letter_tells_its_origin(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
@@ -199,10 +219,10 @@ class SettlementConformance(ConformanceKit):
             # open.
             async with self.member(broker, name, dead_letter=f"{name}.dead") as member:
                 await member.send(f"{name}.dead", b"kept")
-            async with self.member(broker, f"{name}.dead") as dead:
-                taken = await dead.take(1)
+            async with self.member(broker, f"{name}.dead") as dead_letter_reader:
+                taken = await dead_letter_reader.take(1)
                 assert bodies(taken) == [b"kept"]
-                await dead.acknowledge(taken)
+                await dead_letter_reader.acknowledge(taken)
             pytest.skip("the broker has no dead letters of its own")
         async with self.member(broker, name, "shop", dead_letter=f"{name}.dead") as member:
             original = outgoing(name, b"\xff\x00raw", key="k", headers=Headers([("a", b"\xfe"), ("b", b"2")]))
@@ -212,20 +232,28 @@ class SettlementConformance(ConformanceKit):
             outcome.error_type = "ValueError"
             assert await member.settle(taken, outcome) == []
             await member.expect_nothing(self.quiet)
-        async with self.member(broker, f"{name}.dead") as dead:
-            (letter,) = await dead.take(1)
-            assert (letter.body, letter.key, letter.message_id) == (original.body, "k", original.message_id)
-            assert letter.attempt == 1
-            told = {header: value for header, value in letter.headers.pairs if header not in (ROW, ROW_OF)}
-            assert told.pop(LETTER_TO, None) in (None, letter.name.encode())  # a broker need not write it
-            assert told == dict(original.headers.pairs) | {
+        async with self.member(broker, f"{name}.dead") as dead_letter_reader:
+            (dead_letter,) = await dead_letter_reader.take(1)
+            assert (dead_letter.body, dead_letter.key, dead_letter.message_id) == (
+                original.body,
+                "k",
+                original.message_id,
+            )
+            assert dead_letter.attempt == 1
+            headers = {
+                header: value
+                for header, value in dead_letter.headers.pairs
+                if header not in (ROW_HEADER, ROW_ORIGIN_HEADER)
+            }
+            assert headers.pop(LETTER_TO, None) in (None, dead_letter.name.encode())  # a broker need not write it
+            assert headers == dict(original.headers.pairs) | {
                 ERROR: b"ValueError: no such item",
                 ERROR_TYPE: b"ValueError",
                 ORIGIN: name.encode(),
                 ORIGIN_GROUP: b"shop",
                 ORIGIN_ATTEMPT: b"1",
             }
-            await dead.acknowledge([letter])
+            await dead_letter_reader.acknowledge([dead_letter])
 
     async def test_a_dead_letter_without_a_place_is_discarded(
         self, broker: Broker, name: str, capabilities: Capabilities
@@ -240,79 +268,88 @@ class SettlementConformance(ConformanceKit):
     async def test_dead_letters_are_listed_requeued_and_purged(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        dead = f"{name}.dead"
+        dead_letter_name = f"{name}.dead"
         async with (
-            self.member(broker, name, "failed", dead_letter=dead) as failed,
-            self.member(broker, name, "other", dead_letter=dead) as other,
+            self.member(broker, name, "failed", dead_letter=dead_letter_name) as failed,
+            self.member(broker, name, "other", dead_letter=dead_letter_name) as other,
         ):
-            sent = await failed.send(name, *numbered(4), key="one", headers=Headers({"tenant": "acme"}))
+            sent_ids = await failed.send(name, *numbered(4), key="one", headers=Headers({"tenant": "acme"}))
             await other.acknowledge(await other.take(4))
             taken = await failed.take(4)
             if capabilities.dead_letter:
                 assert await failed.settle(taken, DeadLetter("broken")) == []
             else:  # as the runtime does
-                buried = [dead_letter_of(delivery, DeadLetter("broken"), dead, "failed") for delivery in taken]
-                assert errors_of(await failed.connection.publish(buried)) == []
+                to_publish = [
+                    dead_letter_of(delivery, DeadLetter("broken"), dead_letter_name, "failed") for delivery in taken
+                ]
+                assert errors_of(await failed.connection.publish(to_publish)) == []
                 await failed.acknowledge(taken)
             await failed.flush()
             try:
-                letters = await Administration.of(failed.connection).dead_letters(dead)
+                dead_letters = await Administration.of(failed.connection).dead_letters(dead_letter_name)
             except Unsupported:
                 assert not capabilities.dead_letter, "who moves them can show them"
                 pytest.skip("the broker cannot list dead letters")
-            listed = await letters.list()
-            assert [message.message_id for message in listed] == sent
+            listed = await dead_letters.list()
+            assert [message.message_id for message in listed] == sent_ids
             assert [message.body for message in listed] == numbered(4)
             assert {message.headers[ERROR] for message in listed} == {"broken"}
-            assert len(await letters.list(2)) == 2
+            assert len(await dead_letters.list(2)) == 2
             try:
-                assert await letters.requeue(sent[:1]) == 1
+                assert await dead_letters.requeue(sent_ids[:1]) == 1
             except BrokerRefused:  # the other group would get it too
                 assert not capabilities.dead_letter, "who moves them knows the way back"
-                assert (await letters.purge(), list(await letters.list())) == (4, [])
+                assert (await dead_letters.purge(), list(await dead_letters.list())) == (4, [])
                 return
-            assert await letters.requeue(["no such message"]) == 0
-            assert await letters.purge(sent[1:2]) == 1
-            assert await letters.requeue() == 2
-            assert (await letters.requeue(), await letters.purge(), list(await letters.list())) == (0, 0, [])
-            back = await failed.take(3)
-            assert sorted(ids(back)) == sorted([sent[0], *sent[2:]])
-            assert [delivery.attempt for delivery in back] == [1, 1, 1], "their attempts begin anew"
-            assert {delivery.headers.pairs for delivery in back} == {(("tenant", b"acme"),)}
-            await failed.acknowledge(back)
+            assert await dead_letters.requeue(["no such message"]) == 0
+            assert await dead_letters.purge(sent_ids[1:2]) == 1
+            assert await dead_letters.requeue() == 2
+            assert (await dead_letters.requeue(), await dead_letters.purge(), list(await dead_letters.list())) == (
+                0,
+                0,
+                [],
+            )
+            requeued = await failed.take(3)
+            assert sorted(ids(requeued)) == sorted([sent_ids[0], *sent_ids[2:]])
+            assert [delivery.attempt for delivery in requeued] == [1, 1, 1], "their attempts begin anew"
+            assert {delivery.headers.pairs for delivery in requeued} == {(("tenant", b"acme"),)}
+            await failed.acknowledge(requeued)
             await other.expect_nothing(self.quiet)
 
     async def test_dead_letters_of_one_message_id_are_put_back_one_by_one(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """Publishers may use an id twice. These are two messages."""
-        dead = f"{name}.dead"
-        async with self.member(broker, name, dead_letter=dead) as member:
-            same = [outgoing(name, body, message_id="twice") for body in (b"1", b"1", b"2")]
-            assert errors_of(await member.connection.publish(same)) == []
+        """Publishers may use an id twice. Each use is a message of its own, and is requeued as one."""
+        dead_letter_name = f"{name}.dead"
+        async with self.member(broker, name, dead_letter=dead_letter_name) as member:
+            same_id_messages = [outgoing(name, body, message_id="twice") for body in (b"1", b"1", b"2")]
+            assert errors_of(await member.connection.publish(same_id_messages)) == []
             taken = await member.take(3)
             if capabilities.dead_letter:
                 assert await member.settle(taken, DeadLetter("broken")) == []
             else:
-                buried = [dead_letter_of(delivery, DeadLetter("broken"), dead, "default") for delivery in taken]
-                assert errors_of(await member.connection.publish(buried)) == []
+                to_publish = [
+                    dead_letter_of(delivery, DeadLetter("broken"), dead_letter_name, "default") for delivery in taken
+                ]
+                assert errors_of(await member.connection.publish(to_publish)) == []
                 await member.acknowledge(taken)
             await member.flush()
             try:
-                letters = await Administration.of(member.connection).dead_letters(dead)
-                assert await letters.requeue() == 3
+                dead_letters = await Administration.of(member.connection).dead_letters(dead_letter_name)
+                assert await dead_letters.requeue() == 3
             except (Unsupported, BrokerRefused):
                 assert not capabilities.dead_letter, "who moves them knows the way back"
                 pytest.skip("the broker cannot requeue dead letters")
-            back = await member.take(3)
-            assert sorted(bodies(back)) == [b"1", b"1", b"2"]
-            await member.acknowledge(back)
+            requeued = await member.take(3)
+            assert sorted(bodies(requeued)) == [b"1", b"1", b"2"]
+            await member.acknowledge(requeued)
 
     async def test_transactions_where_there_are_any(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        options = {"transactional": capabilities.transactions, "workers": 3}  # with row locks, so many can be claimed
-        async with self._one_taken(broker, name, **options) as (member, _):
+        # With row locks, a source claims only as many rows as it has workers.
+        options = {"transactional": capabilities.transactions, "workers": 3}
+        async with self._member_with_three_messages(broker, name, **options) as (member, _):
             taken = await member.take(3)
             if not capabilities.transactions:
                 with pytest.raises(Unsupported):

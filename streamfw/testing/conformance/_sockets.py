@@ -1,4 +1,7 @@
-"""The network connections of this process, whichever library has opened them."""
+"""Finds and breaks the network connections of this process, whichever library has opened them.
+
+The promise tests use this to simulate a network failure in a worker process.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +11,26 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
 
-def connections() -> Iterator[socket.socket]:
-    """Yield the connected sockets of this process. Each is valid until the next one is asked for."""
+def connected_sockets() -> Iterator[socket.socket]:
+    """Yield the connected sockets of this process. Each is valid until the next one is requested."""
     for name in os.listdir("/dev/fd"):
         with ExitStack() as stack:
             try:
-                copy = os.dup(int(name))
-                stack.callback(os.close, copy)
-                found = socket.socket(fileno=copy)
-                stack.callback(found.detach)
-                peer = found.getpeername()
+                descriptor = os.dup(int(name))
+                stack.callback(os.close, descriptor)
+                connection = socket.socket(fileno=descriptor)
+                stack.callback(connection.detach)  # the socket object must not close the descriptor too
+                peer = connection.getpeername()
             except OSError:
                 continue
             if peer:  # the event loop's own pair of sockets has no names
-                yield found
+                yield connection
 
 
 def break_connections() -> int:
     """Break all connections of this process, and return their number."""
     count = 0
-    for connection in connections():
+    for connection in connected_sockets():
         count += 1
         with suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)

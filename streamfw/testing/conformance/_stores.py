@@ -1,4 +1,7 @@
-"""The contracts of a store, without an app. A back end that lacks one refuses it."""
+"""Conformance tests for the contracts of a store: marks, tracked messages, rates, schedules and relays.
+
+They call the connection directly, without an app. A back end that lacks a contract must refuse it.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,8 @@ from streamfw.outcome import ACK
 from ._kit import ConformanceKit, needs, outgoing
 
 
-async def needs_contract(broker: Broker, store: Connection, contract: type[Contract], method: str) -> None:
-    """Without the contract, check that `method` is refused, and end the test as one that does not apply."""
+async def skip_without_contract(broker: Broker, store: Connection, contract: type[Contract], method: str) -> None:
+    """If the broker lacks the contract, check that `method` is refused, and skip the test."""
     if broker.offers(contract):
         return
     assert not isinstance(store, contract), f"set {type(broker).__name__}.connection_type = {type(store).__name__}"
@@ -37,6 +40,8 @@ async def needs_contract(broker: Broker, store: Connection, contract: type[Contr
 
 
 class StoreKit(ConformanceKit):
+    """The base of tests that need an open connection to the store."""
+
     @pytest_asyncio.fixture
     async def connected_store(self, broker: Broker) -> AsyncIterator[Connection]:
         async with broker.connect() as connection:
@@ -44,10 +49,12 @@ class StoreKit(ConformanceKit):
 
 
 class ContractsConformance(StoreKit):
+    """Tests each contract of a store that the broker offers."""
+
     async def test_a_mark_counts_only_with_its_commit(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, Transactions, "transaction")
+        await skip_without_contract(broker, connected_store, Transactions, "transaction")
         needs(broker.offers(MarkStore), "MarkStore")
         marks = MarkStore.of(connected_store).marks()
         for commits in (False, True):
@@ -59,33 +66,33 @@ class ContractsConformance(StoreKit):
         assert not await marks.known(f"{name}.other", ["a"])
 
     async def test_a_claim_has_one_owner(self, broker: Broker, connected_store: Connection, name: str) -> None:
-        await needs_contract(broker, connected_store, MarkStore, "marks")
+        await skip_without_contract(broker, connected_store, MarkStore, "marks")
         marks = MarkStore.of(connected_store).marks()
         assert await marks.claim(name, ["a", "b", "c"], "first", 3600) == {}
         await marks.finish(name, ["a"], "first")
         await marks.release(name, ["b"], "first")
         await marks.release(name, ["c"], "second")
         refused = await marks.claim(name, ["a", "b", "c"], "second", 3600)
-        assert {one: seconds > 0 for one, seconds in refused.items()} == {"a": False, "c": True}
+        assert {key: seconds > 0 for key, seconds in refused.items()} == {"a": False, "c": True}
 
     async def test_a_tracked_message_is_due_until_it_ends(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, TrackedStore, "tracked")
+        await skip_without_contract(broker, connected_store, TrackedStore, "tracked")
         tracked = TrackedStore.of(connected_store).tracked()
         ended, due, later = (outgoing(name, body, key="k") for body in (b"1", b"2", b"3"))
         await tracked.add(name, [ended, due], 0)
         await tracked.add(name, [due, later], 3600)
         await tracked.end([ended.message_id, "unknown"])
         assert not await tracked.due(f"{name}.other", 3600, 10)
-        assert [(one.body, one.key) for one in await tracked.due(name, 3600, 10)] == [(b"2", "k")]
+        assert [(message.body, message.key) for message in await tracked.due(name, 3600, 10)] == [(b"2", "k")]
         assert not await tracked.due(name, 3600, 10), "one process gets it"
         await asyncio.sleep(self.quiet)
         assert not await tracked.due(name, 3600, 10), "both intervals are seconds"
         await tracked.end([due.message_id, later.message_id])
 
     async def test_members_share_a_rate(self, broker: Broker, connected_store: Connection, name: str) -> None:
-        await needs_contract(broker, connected_store, RateStore, "rates")
+        await skip_without_contract(broker, connected_store, RateStore, "rates")
         rates = await RateStore.of(connected_store).rates()
         claim = RateClaim(name=name, room=5, wanted=3, lasts=3600, counts=[], seconds=[])
         assert [(await rates.reserve(name, member, [claim]))[0].count for member in "abc"] == [3, 2, 0]
@@ -93,20 +100,20 @@ class ContractsConformance(StoreKit):
     async def test_a_claim_ends_with_its_lease_or_its_owner(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, MarkStore, "marks")
+        await skip_without_contract(broker, connected_store, MarkStore, "marks")
         marks = MarkStore.of(connected_store).marks()
-        old = f"old/{name}"
-        new = f"new/{name}"
-        await marks.own(old)
-        assert await marks.claim(name, ["a", "b"], old, 3600) == {}
-        await marks.renew(old, 0, [(name, "a")])
+        old_owner = f"old/{name}"
+        new_owner = f"new/{name}"
+        await marks.own(old_owner)
+        assert await marks.claim(name, ["a", "b"], old_owner, 3600) == {}
+        await marks.renew(old_owner, 0, [(name, "a")])
         await marks.renew("other", 0, [(name, "b")])
         await asyncio.sleep(self.quiet)
         assert set(await marks.claim(name, ["a", "b"], "other", 3600)) == {"b"}
-        await marks.own(new)
-        assert set(await marks.claim(name, ["a", "b"], new, 3600)) == {"a"}, "it takes over only from its name"
+        await marks.own(new_owner)
+        assert set(await marks.claim(name, ["a", "b"], new_owner, 3600)) == {"a"}, "it takes over only from its name"
         with pytest.raises(BrokerRefused):
-            await marks.claim(name, ["c"], old, 3600)
+            await marks.claim(name, ["c"], old_owner, 3600)
 
     async def test_a_tracked_message_counts_only_with_its_commit(
         self, broker: Broker, connected_store: Connection, name: str
@@ -130,19 +137,19 @@ class ContractsConformance(StoreKit):
     async def test_a_schedule_fires_with_its_message(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, ScheduleStore, "fired")
+        await skip_without_contract(broker, connected_store, ScheduleStore, "fired")
         store = ScheduleStore.of(connected_store)
-        current = isinstance(connected_store, ScheduleStore)  # one that offers it by a flag only fires
+        has_full_contract = isinstance(connected_store, ScheduleStore)  # a store that offers it by a flag can only fire
         async with self.member(broker, name) as member:
             assert await store.define_schedule(name, "hourly", 100.0) is None
             assert await store.fired(name, 100.0) == 100.0
             assert not await store.fire(name, 99.0, 200.0, [outgoing(name, b"late")])
-            assert not current or not await store.has_unfinished(name)
+            assert not has_full_contract or not await store.has_unfinished(name)
             assert await store.fire(name, 100.0, 200.0, [outgoing(name, b"due")])
             assert await store.define_schedule(name, "hourly", 300.0) is None
             assert await store.fired(name, 300.0) == 200.0
-            assert [one.body for one in await member.take(1)] == [b"due"]
-            if current:
+            assert [delivery.body for delivery in await member.take(1)] == [b"due"]
+            if has_full_contract:
                 assert await store.has_unfinished(name), "it is being handled"
                 assert await store.define_schedule(name, "daily", 400.0) == "hourly"
                 assert await store.fired(name, 500.0) == 400.0
@@ -150,45 +157,47 @@ class ContractsConformance(StoreKit):
     async def test_relays_find_each_other_and_take_over_rows(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, RelayStore, "relays")
+        await skip_without_contract(broker, connected_store, RelayStore, "relays")
         assert broker.offers(Administration), "a relay peeks at the queues of the others"
         for app, seconds in (("gone", 0), ("shop", 3600)):
             registry = RelayStore.of(connected_store).relays()
             await registry.announce(name, KnownRelay(app, f"memory://{app}"), seconds)
-        left = f"{name}.to-gone"
-        own = f"{name}.to-shop"
-        assert not any(await connected_store.publish([outgoing(left, body, key="k") for body in (b"1", b"2")]))
-        relays, filled = await registry.look(name)
-        assert [(one.app, one.alive) for one in relays] == [("shop", True), ("gone", False)]
-        assert list(filled) == [left]
-        assert list(await registry.find([own, left], ["k", "other"])) == [("k", left)]
-        assert await registry.move(left, own) == 2
-        assert list((await registry.look(name))[1]) == [own]
-        async with self.member(broker, own) as member:
-            assert [one.body for one in await member.take(2)] == [b"1", b"2"]
+        orphaned_queue = f"{name}.to-gone"
+        own_queue = f"{name}.to-shop"
+        assert not any(
+            await connected_store.publish([outgoing(orphaned_queue, body, key="k") for body in (b"1", b"2")])
+        )
+        relays, queues_with_rows = await registry.look(name)
+        assert [(relay.app, relay.alive) for relay in relays] == [("shop", True), ("gone", False)]
+        assert list(queues_with_rows) == [orphaned_queue]
+        assert list(await registry.find([own_queue, orphaned_queue], ["k", "other"])) == [("k", orphaned_queue)]
+        assert await registry.move(orphaned_queue, own_queue) == 2
+        assert list((await registry.look(name))[1]) == [own_queue]
+        async with self.member(broker, own_queue) as member:
+            assert [delivery.body for delivery in await member.take(2)] == [b"1", b"2"]
 
     async def test_a_queue_with_a_row_in_work_is_not_moved(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, RelayStore, "relays")
+        await skip_without_contract(broker, connected_store, RelayStore, "relays")
         registry = RelayStore.of(connected_store).relays()
-        left = f"{name}.to-gone"
-        own = f"{name}.to-shop"
+        orphaned_queue = f"{name}.to-gone"
+        own_queue = f"{name}.to-shop"
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
-        source = OutboxSources.of(broker).ordered_source(left)
+        source = OutboxSources.of(broker).ordered_source(orphaned_queue)
         source = None if isinstance(source, str) else source
-        async with self.member(broker, left, "relay", source=source, ordered_by="key") as member:
-            await member.send(left, b"1", key="k")
+        async with self.member(broker, orphaned_queue, "relay", source=source, ordered_by="key") as member:
+            await member.send(orphaned_queue, b"1", key="k")
             in_work = await member.take(1)
-            await member.send(left, b"2", key="k")
-            assert await registry.move(left, own) == 0, "the first would be sent twice, or be overtaken"
+            await member.send(orphaned_queue, b"2", key="k")
+            assert await registry.move(orphaned_queue, own_queue) == 0, "the first would be sent twice, or be overtaken"
             await member.acknowledge(in_work)
-        assert await registry.move(left, own) == 1
+        assert await registry.move(orphaned_queue, own_queue) == 1
 
     async def test_one_relay_has_the_turn_at_held_rows(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        await needs_contract(broker, connected_store, RelayStore, "relays")
+        await skip_without_contract(broker, connected_store, RelayStore, "relays")
         registry = RelayStore.of(connected_store).relays()
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
         if (held := registry.held()) is None:

@@ -21,7 +21,7 @@ from django.utils import timezone  # noqa: E402
 from shop import tasks  # noqa: E402
 
 from streamfw.contracts.store.jobs import JobStore, Record  # noqa: E402
-from streamfw.integrations.django.admin.store import ask  # noqa: E402
+from streamfw.integrations.django.admin.store import run_on_store  # noqa: E402
 
 LIST = "/admin/streamfw/task/"
 HOSTILE = """<img src=x onerror="alert(1)">{{7*7}}\0\u202e\ud800"""
@@ -82,7 +82,9 @@ def test_filters_by_name_state_and_time(ann):
     until(lambda: len(listed(ann, state="done")) == 2)
     middle = timezone.localtime().replace(tzinfo=None).isoformat()
     many = [tasks.send.using(run_after=TOMORROW).enqueue(n, to="ann").id for n in range(52)][::-1]
-    ask(lambda connection: JobStore.of(connection).jobs().add([Record("export", "exports", "waiting", keep=600)]))
+    run_on_store(
+        lambda connection: JobStore.of(connection).jobs().add([Record("export", "exports", "waiting", keep=600)])
+    )
     assert listed(ann) == [*many, other, rare]
     assert listed(ann, name="shop.tasks.send") == listed(ann, state="waiting") == listed(ann, since=middle) == many
     assert listed(ann, name="shop.tasks.send_all") == listed(ann, name="shop.tasks.send_all", state="done") == [rare]
@@ -136,9 +138,9 @@ def test_retry_and_cancel(ann):
         assert "&lt;img" in text
         assert not re.search("<img src=x|\0|\u202e", text)
 
-    until(lambda: ask(dead_letters))
+    until(lambda: run_on_store(dead_letters))
     assert act(ann, "retry", f"0 {failed.id}") == ["1 task retried."]
-    until(lambda: status_of(failed) == "FAILED" and len(failed.errors) == 2 and ask(dead_letters))
+    until(lambda: status_of(failed) == "FAILED" and len(failed.errors) == 2 and run_on_store(dead_letters))
     assert act(ann, "retry", f"0 {failed.id}") == [f"Task {failed.id} was not retried: it was retried meanwhile."]
     assert act(ann, "cancel", f"1 {failed.id}", f"0 {running.id}") == [
         "1 task cancelled.",

@@ -14,14 +14,14 @@ from streamfw.testing._clock import VirtualClock
 @pytest.fixture(autouse=True)
 async def virtual_time(monkeypatch):
     loop = asyncio.get_running_loop()
-    clock = VirtualClock.of(loop)
+    clock = VirtualClock.acquire(loop)
     if clock is None:  # uvloop has its own time
         yield
         return
     select, make_pump = loop._selector.select, Pump.__init__
 
     def jump(timeout=None):
-        if timeout and clock.stands:
+        if timeout and clock.is_frozen:
             clock.move_past(clock.time() + timeout)
             timeout = 0
         return select(timeout)
@@ -36,6 +36,6 @@ async def virtual_time(monkeypatch):
     for name, module in list(sys.modules.items()):
         if name.startswith("streamfw.testing.conformance.") and hasattr(module, "time"):
             monkeypatch.setattr(module, "time", virtual)
-    with clock.standing():
+    with clock.frozen():
         yield
-    clock.give_up()
+    clock.release()

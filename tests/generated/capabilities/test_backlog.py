@@ -253,7 +253,7 @@ async def test_the_pause_of_a_group_gives_back_a_due_retry_that_has_come_back_be
         assert app.snapshot().subscribers[0].gauges["in_flight"] == 2
         pump = app.build().subscribers[0].pump
         pump.pause()
-        quiet = asyncio.create_task(pump.until_quiet())
+        quiet = asyncio.create_task(pump.wait_until_idle())
         await until(lambda: app.snapshot().subscribers[0].gauges["in_flight"] == 1, seconds=30)
         gate.set()
         await quiet

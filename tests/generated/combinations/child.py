@@ -37,7 +37,7 @@ def _note_killed_children(ledger):
 
 
 def in_child(item: Item):
-    values, path, replica = handler_process.PARENT(_identity)
+    values, path, replica = handler_process.CALL_PARENT(_identity)
     case = SimpleNamespace(**values)
     with closing(Ledger(path)) as ledger:
         facts = {"replica": replica, "call": secrets.token_hex(4), "count": os.getpid()}

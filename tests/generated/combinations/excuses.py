@@ -6,7 +6,7 @@ from collections import Counter
 from itertools import pairwise
 from typing import NamedTuple
 
-from .ledger import DRAIN, LATE, MAIN, OTHER, REBALANCE, SHORT, TIMEOUT
+from .ledger import DRAIN, LATE, MAIN_GROUP, OTHER_GROUP, REBALANCE, SHORT, TIMEOUT
 
 _WARNING = 30
 _MARKING = 0.5  # seconds from a handler's last line until the store knows of its success
@@ -63,7 +63,7 @@ def original_may_be_lost(case, ledger, item):
     published, begun = ledger.by_item("publishing")[item][0], ledger.by_item("begin").get(item)
     for moment in moments(case, ledger):
         # A handler publishes the item at some time before it arrives, and the other app at once.
-        if case.publisher == "handler" and item.app == MAIN:
+        if case.publisher == "handler" and item.app == MAIN_GROUP:
             on_its_way = published.place < moment.end and (not begun or moment.at < begun[0].place)
         else:
             on_its_way = moment.replica is None and moment.since < published.place < moment.end
@@ -195,7 +195,7 @@ def _timeouts(ledger):
 
 def _outlasts_the_drain(case, ledger, call, time):
     """operating/stopping.md: the drain gives up a handler, and its message goes to another process."""
-    stops = [stop for stop in ledger.of("stopping", MAIN) if stop.replica == call.replica]
+    stops = [stop for stop in ledger.of("stopping", MAIN_GROUP) if stop.replica == call.replica]
     return case.pace == "slow" and any(time - stop.time > DRAIN * 0.9 for stop in stops)
 
 
@@ -203,7 +203,7 @@ def _outlasts_a_rebalance(case, ledger, call, other):
     """brokers/features.md, "long handlers": a Kafka handler loses its partition after `rebalance_drain`."""
     if (case.source, case.pace) != ("kafka", "slow") or other.time - call.time <= REBALANCE:
         return False
-    changes = ledger.of("starting", MAIN)[1:] + ledger.of("stopping", MAIN)
+    changes = ledger.of("starting", MAIN_GROUP)[1:] + ledger.of("stopping", MAIN_GROUP)
     return any(one.place < other.place for one in changes)
 
 
@@ -260,14 +260,14 @@ def ends_late(case, ledger, item, run):
 
 def _behind_the_position(case, ledger, item, earlier, later):
     """guarantees.md: the group stores one position, which cannot pass an older message that is unfinished."""
-    committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN)
-    if earlier.group != MAIN or item not in committed:
+    committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN_GROUP)
+    if earlier.group != MAIN_GROUP or item not in committed:
         return False
     older = [one for one, sent in ledger.by_item("publishing").items() if sent[0].place < committed[item][0].place]
     if case.relayed:  # a relay keeps the order only within a key, so these can be older in the stream
         older += [one for one, at in committed.items() if one.key != item.key and at[0].place < earlier.place]
-    older = [one for one in older if one.app == MAIN and one != item]
-    failing = ledger.by_item("failed", MAIN).keys() - handled.keys()
+    older = [one for one in older if one.app == MAIN_GROUP and one != item]
+    failing = ledger.by_item("failed", MAIN_GROUP).keys() - handled.keys()
     stops = [stop for kind in ("drained", "paused", "killed", "unblocked", "back") for stop in ledger.of(kind)]
     # The batch that repeats the item counts only for a message that succeeds there for the first time.
     successes = [run for one in older for run in handled.get(one, ()) if run is not later or run is handled[one][0]]
@@ -295,7 +295,7 @@ def _beside_its_original(case, ledger, item, earlier, later):
     if not is_resent(case) or case.order != "none" or case.inbox not in ("none", "done"):
         return False
     in_the_store = (case.store, case.transaction) == ("db", "store") and case.queue != "own"  # it brings an inbox
-    if (settles_in_its_transaction(case) or (in_the_store and case.inbox == "none")) and earlier.group != OTHER:
+    if (settles_in_its_transaction(case) or (in_the_store and case.inbox == "none")) and earlier.group != OTHER_GROUP:
         return False
     second = max((_call_of(ledger, run) for run in (earlier, later)), key=lambda call: call.place)
     return second.time < earlier.time + _MARKING + _stalls(ledger, earlier.time, second.time)
@@ -309,9 +309,9 @@ def _refused_by_a_full_queue(ledger, earlier):
 
 def _senders(case, group):
     """Return how many subscribers pass a message on before its handler. Each may send it again."""
-    if case.inbox != "none" or (settles_in_its_transaction(case) and group != OTHER):
+    if case.inbox != "none" or (settles_in_its_transaction(case) and group != OTHER_GROUP):
         return 0
-    if case.waits_in_the_store and group != OTHER:
+    if case.waits_in_the_store and group != OTHER_GROUP:
         return 1
     # Without an order, `Tracked` does not wait for its store, which alone knows what other processes have finished.
     unmarked = is_resent(case) and case.order == "none"
@@ -322,7 +322,8 @@ def _cause_of_repeat(case, ledger, item, earlier, later, used):
     """Return the reason why `item` may have the success `later` after `earlier`, or None. `used` counts the excuses."""
     if was_rolled_back(ledger, item, earlier):
         return "its shared transaction was rolled back"
-    if case.transaction != "none" and earlier.group == MAIN:  # results.md: the other messages of the batch come again
+    # results.md: the other messages of the batch come again.
+    if case.transaction != "none" and earlier.group == MAIN_GROUP:
         records = ledger.by_item("record")
         if any(records[one][-1].text == "cancelled" for one in earlier.items if one != item and one in records):
             return "a job of its transactional batch was cancelled"

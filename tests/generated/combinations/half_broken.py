@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from . import excuses, oracle
 from .history import History
-from .ledger import BRIEF, LATE, MAIN, SHORT, UNSEEN
+from .ledger import BRIEF, LATE, MAIN_GROUP, SHORT, UNSEEN
 from .service import WEB
 from .ways import BROKER, STORE
 
@@ -20,13 +20,13 @@ class HalfBrokenHistory(History):
         super().__init__(scenario, proxies)
         self._levers = levers
 
-    def _ways(self, *sides, roles=(MAIN,)):
+    def _ways(self, *sides, roles=(MAIN_GROUP,)):
         return [proxy for one in self._scenario.replicas if one.role in roles for proxy in one.ways.to(*sides)]
 
     def _at_work(self):
         """Return a replica that runs a held handler, if there is one."""
         held = self._held()
-        names = {call.replica for call in self._ledger.of("begin", MAIN) if call.call in held}
+        names = {call.replica for call in self._ledger.of("begin", MAIN_GROUP) if call.call in held}
         return next((one for one in self._scenario.replicas if one.name in names), self._workers[0])
 
     async def _work_off(self, what):
@@ -91,7 +91,7 @@ class HalfBrokenHistory(History):
             await scenario.wave(act=UNSEEN)
             await self._work_off("the messages of a lost claim")
         if self._case.relayed or self._case.outbox == "tracked":
-            roles = (MAIN, WEB) if self._case.tracks_each_publish else (MAIN,)
+            roles = (MAIN_GROUP, WEB) if self._case.tracks_each_publish else (MAIN_GROUP,)
             async with _one_lost(self._ways(BROKER, roles=roles), request=_UNSURE.encode()):
                 await scenario.wave(act=_UNSURE)
                 await scenario.wave()  # behind the copies

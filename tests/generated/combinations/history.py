@@ -11,7 +11,7 @@ from streamfw.cli import remaining
 
 from . import oracle
 from .cases import when
-from .ledger import BACK, BLIP, LATE, MAIN, NEW, OLD, PEER, SHORT, TIMEOUT
+from .ledger import BACK, BLIP, LATE, MAIN_GROUP, NEW, OLD, PEER, SHORT, TIMEOUT
 from .service import Service
 
 _SETTLING = 12  # tenths of a second for the replicas to store their outcomes; counted in sleeps, so load stretches it
@@ -32,7 +32,7 @@ class History:
     async def begin(self):
         if self._case.peer != "none":  # as the first replica, it gets the most work
             apart = self._case.peer == "blocking"
-            self._others.append(await self._scenario.start(MAIN, PEER, apart=apart))
+            self._others.append(await self._scenario.start(MAIN_GROUP, PEER, apart=apart))
         await self._join()
         if self._case.change == "move":
             self._others.append(await self._start(LATE))
@@ -58,13 +58,13 @@ class History:
 
     async def _start(self, role, config=None):
         config = config or self._config
-        doomed = role == MAIN and "kill" in self._ahead
+        doomed = role == MAIN_GROUP and "kill" in self._ahead
         name = f"{config}-{role}-{next(self._numbers)}"
         apart = doomed or self._case.change == "move"
         return await self._scenario.start(role, name, apart=apart, config=config, doomed=doomed)
 
     async def _join(self):
-        self._workers.append(await self._start(MAIN))
+        self._workers.append(await self._start(MAIN_GROUP))
 
     async def _leave(self):
         await self._scenario.stop(self._workers.pop(0))
@@ -249,11 +249,14 @@ class History:
 
     async def status(self):
         """Return what ``status --remaining`` finds."""
-        return [queue.what for app in self._apps(self._config) for queue in await remaining._read(app.build())]
+        return [
+            queue.what for app in self._apps(self._config) for queue in await remaining._read_remaining(app.build())
+        ]
 
     def _apps(self, config):
         return [
-            Service(self._case, self._scenario.site, self._ledger, role, config=config).app for role in (MAIN, LATE)
+            Service(self._case, self._scenario.site, self._ledger, role, config=config).app
+            for role in (MAIN_GROUP, LATE)
         ]
 
     async def _wait_for_the_old_broker(self, config, workers, keep_workers):
@@ -262,7 +265,7 @@ class History:
         found = []
 
         async def nothing_waits():
-            found[:] = [queue.what for one in built for queue in await remaining._read(one)]
+            found[:] = [queue.what for one in built for queue in await remaining._read_remaining(one)]
             return all(what.startswith("the broker does not tell") for what in found)
 
         while True:
@@ -274,4 +277,4 @@ class History:
             if await nothing_waits():
                 return
             scenario.release()  # otherwise each drain would give the slow handlers' messages back
-            workers += [await self._start(role, config) for role in (MAIN, LATE)]
+            workers += [await self._start(role, config) for role in (MAIN_GROUP, LATE)]

@@ -23,8 +23,8 @@ The `kind` of an entry is one of these:
 import logging
 from contextvars import ContextVar
 
-from streamfw.testing.conformance._ledger import MAIN as MAIN
-from streamfw.testing.conformance._ledger import OTHER as OTHER
+from streamfw.testing.conformance._ledger import MAIN_GROUP as MAIN_GROUP
+from streamfw.testing.conformance._ledger import OTHER_GROUP as OTHER_GROUP
 from streamfw.testing.conformance._ledger import Item as Item
 from streamfw.testing.conformance._ledger import Ledger as Ledger
 

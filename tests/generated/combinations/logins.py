@@ -5,23 +5,23 @@ from urllib.parse import urlsplit
 
 import redis
 
-from streamfw_nats.names import escaped, stream_of
+from streamfw_nats.names import escape_name, stream_name_of
 from tests.services._rabbit_control import term
 from tests.services._rabbit_vhosts import permissions
 
-from .ledger import MAIN, OTHER
+from .ledger import MAIN_GROUP, OTHER_GROUP
 
 
 def _names(site):
-    letters = f"on-dead-letter.{MAIN}{site}.{site}"
-    return {MAIN: [site, f"{site}_requests", f"{site}_merges", letters], OTHER: [f"{site}_other"]}
+    letters = f"on-dead-letter.{MAIN_GROUP}{site}.{site}"
+    return {MAIN_GROUP: [site, f"{site}_requests", f"{site}_merges", letters], OTHER_GROUP: [f"{site}_other"]}
 
 
 def on_rabbit(vhost, site):
     """brokers/rabbitmq-operation.md, "Rights". Restrict the user of the vhost, and return the URL of the neighbour."""
     neighbour = replace(vhost, user=f"{vhost.user}_other")
     steps = [f"ok = rabbit_auth_backend_internal:add_user({term(neighbour.user)}, {term(vhost.password)}, <<>>)"]
-    for role, user in ((MAIN, vhost.user), (OTHER, neighbour.user)):
+    for role, user in ((MAIN_GROUP, vhost.user), (OTHER_GROUP, neighbour.user)):
         names = "|".join(_names(site)[role])
         group = f"({role}|late){site}"
         own = rf"^({names})(\.kept|\.dead|\.dead\.kept|\.{group}|\.({group}\.retry|delay)(\.[0-9]+)?)?$"
@@ -49,8 +49,12 @@ def on_nats(site):
         names = [name + suffix for name in own for suffix in ("", ".dead")]
         subjects = [*names, "$JS.API.STREAM.NAMES", "streamfw.reply.>"]
         subjects += [f"$JS.API.STREAM.{verb}.KV_streamfw" for verb in ("CREATE", "INFO", "MSG.GET", "PURGE")]
-        for stream in map(stream_of, names):
-            subjects += [f"$JS.ACK.{stream}.>", f"$KV.streamfw.{escaped(stream)}.>", f"$JS.API.CONSUMER.NAMES.{stream}"]
+        for stream in map(stream_name_of, names):
+            subjects += [
+                f"$JS.ACK.{stream}.>",
+                f"$KV.streamfw.{escape_name(stream)}.>",
+                f"$JS.API.CONSUMER.NAMES.{stream}",
+            ]
             for verb in ("CREATE", "UPDATE", "INFO", "MSG.GET", "MSG.DELETE"):
                 subjects.append(f"$JS.API.STREAM.{verb}.{stream}")
             for verb in ("DURABLE.CREATE", "INFO", "MSG.NEXT", "DELETE"):

@@ -20,7 +20,7 @@ from .excuses import (
     settles_in_its_transaction,
     was_rolled_back,
 )
-from .ledger import BAD, LATE, MAIN, NEW, OTHER, STALL
+from .ledger import BAD, LATE, MAIN_GROUP, NEW, OTHER_GROUP, STALL
 
 RUNNING, RATE, PER = 2, 6, 1.5  # Limit(RUNNING), Limit(RATE, per=PER)
 LOG_LINES, LINES_OF_A_REPLICA, LINES_OF_AN_OUTAGE, JOBS_PER_PROCESS = 60, 15, 40, 12
@@ -42,15 +42,15 @@ KEPT_TABLES = {
 
 def groups_of(case):
     late = case.neighbours == "group" or case.change == "group"
-    return [MAIN] + [LATE] * late + [OTHER] * case.has_other_app
+    return [MAIN_GROUP] + [LATE] * late + [OTHER_GROUP] * case.has_other_app
 
 
 def _app_of(group):
-    return OTHER if group == OTHER else MAIN
+    return OTHER_GROUP if group == OTHER_GROUP else MAIN_GROUP
 
 
 def has_effects(case, group):
-    return group == MAIN and (case.in_sql or case.in_kafka)
+    return group == MAIN_GROUP and (case.in_sql or case.in_kafka)
 
 
 def missing(case, ledger, group, kind="handled"):
@@ -59,7 +59,7 @@ def missing(case, ledger, group, kind="handled"):
     begun, committing = ledger.by_item("begin", group), ledger.by_item("committing")
 
     def stands_for(other, item):  # unique-messages.md: one unique message serves the requests that came while it waited
-        if other.key != item.key or group == OTHER:
+        if other.key != item.key or group == OTHER_GROUP:
             return False
         if case.publisher == "unique":
             return other in begun and begun[other][-1].place > committing[item][0].place
@@ -71,8 +71,8 @@ def missing(case, ledger, group, kind="handled"):
             if not subscribed or committing[item][0].place < subscribed[0].place:
                 return False
         if item.act == "stale":
-            return case.expiry == "dead" and group == MAIN
-        return not (item.act == "cancel" and group == MAIN)
+            return case.expiry == "dead" and group == MAIN_GROUP
+        return not (item.act == "cancel" and group == MAIN_GROUP)
 
     owed = [item for item in ledger.by_item("committed") if item.app == _app_of(group) and item not in done]
     owed = filter(is_owed, owed)
@@ -93,7 +93,7 @@ def nothing_is_lost(case, ledger):
         and (case.inbox, case.store) != ("none",) * 2
     ):
         # batches.md: a transactional batch has one outcome, also for the copies that the inbox hides from the handler.
-        handled = ledger.by_item("handled", MAIN)
+        handled = ledger.by_item("handled", MAIN_GROUP)
         condemned |= {item for item, sent in ledger.by_item("committed").items() if sent[1:] and item in handled}
     if case.expiry == "dead":
         condemned |= {item for item in ledger.by_item("committed") if item.act == "stale"}
@@ -166,7 +166,7 @@ def _exactly_once(case):
 
 
 def effects_happen_once(case, ledger):
-    handled = ledger.by_item("handled", MAIN)
+    handled = ledger.by_item("handled", MAIN_GROUP)
     for item, effects in ledger.by_item("effect").items():
         most = len(handled.get(item, ()))
         if settles_in_its_transaction(case):  # once for each publish
@@ -197,7 +197,7 @@ def a_failing_key_delays_no_other(case, ledger):
 
 def limits_hold(case, ledger):
     sides = defaultdict(list)  # migrating/to-another-broker.md: each side has the whole limit
-    for call in ledger.of("begin", MAIN):
+    for call in ledger.of("begin", MAIN_GROUP):
         sides[case.change == "move" and call.replica.startswith(NEW)].append(call)
     for calls in sides.values():
         if case.limit == "rate":
@@ -241,7 +241,7 @@ def can_saturate(case):
 def limits_are_used_in_full(case, ledger):
     ends = ends_of_calls(ledger)
     for end in ledger.of("saturated"):
-        running = [call for call in ledger.of("begin", MAIN) if call.place < end.place < ends[call.call]]
+        running = [call for call in ledger.of("begin", MAIN_GROUP) if call.place < end.place < ends[call.call]]
         if len(running) < RUNNING:
             yield f"{len(running)} handlers ran, although {end.items} were due"
 
@@ -258,7 +258,7 @@ def health_tells_the_truth(case, ledger):
     for text in {one.text for one in answers if one.count not in (200, 503)}:
         yield f"health or metrics failed: {text}"
     for away, back in zip(ledger.of("away"), ledger.of("back"), strict=False):
-        during = [one.count for one in answers if away.place < one.place < back.place and one.group == MAIN]
+        during = [one.count for one in answers if away.place < one.place < back.place and one.group == MAIN_GROUP]
         if away.text == "outage" and needs_its_store(case) and 503 not in during:
             yield "health stayed green while the store was away"
     last = {one.replica: one for one in answers}
@@ -318,7 +318,7 @@ def no_stall_is_a_false_alarm(case, ledger):
     was free. The handler of a stalled subscriber has not begun meanwhile."""
     groups = {one.replica: one.group for one in ledger.of("starting")}
     for alarm in [one for one in ledger.of("log") if ": stalled: " in one.text]:
-        group = groups.get(alarm.replica) if groups.get(alarm.replica) in (LATE, OTHER) else MAIN
+        group = groups.get(alarm.replica) if groups.get(alarm.replica) in (LATE, OTHER_GROUP) else MAIN_GROUP
         since, before = alarm.time - STALL, [one for one in ledger.of("begin", group) if one.place < alarm.place]
         ended = {one.call for one in ledger.of("end") if one.time < since}
         killed = {one.replica for one in ledger.of("killed") if one.time < since}
@@ -374,13 +374,13 @@ def ended_jobs_do_not_begin(case, ledger):
         if stale := [item for item in ledger.by_item("begin", group) if item.act == "stale"]:
             yield f"{stale} reached {group} after the deadline"
     for item, (cancelled, *_) in ledger.by_item("cancelled").items():
-        if any(call.place > cancelled.place for call in ledger.by_item("begin", MAIN).get(item, ())):
+        if any(call.place > cancelled.place for call in ledger.by_item("begin", MAIN_GROUP).get(item, ())):
             yield f"{item} began after its cancellation"
 
 
 def _is_replaced_early(ledger, item):
     """Return whether a later message of the same key was being published before this one had been handled."""
-    handled = ledger.by_item("handled", MAIN)[item][-1].place
+    handled = ledger.by_item("handled", MAIN_GROUP)[item][-1].place
     return any(
         (other.app, other.key) == (item.app, item.key) and other.number > item.number and entries[0].place < handled
         for other, entries in ledger.by_item("publishing").items()
@@ -388,7 +388,11 @@ def _is_replaced_early(ledger, item):
 
 
 def records_end_right(case, ledger):
-    handled, dead, committed = ledger.by_item("handled", MAIN), ledger.by_item("dead"), ledger.by_item("committed")
+    handled, dead, committed = (
+        ledger.by_item("handled", MAIN_GROUP),
+        ledger.by_item("dead"),
+        ledger.by_item("committed"),
+    )
     for item, entries in ledger.by_item("record").items():
         if item not in committed:
             allowed = {""}
@@ -400,22 +404,22 @@ def records_end_right(case, ledger):
             allowed = {"dead"} if item in dead else {"cancelled"}
         if case.publisher == "replace" and LATE in groups_of(case) and item.act != "stale" and item in committed:
             allowed.add("cancelled")  # jobs/unique-messages.md: it was replaced for the group that lags
-        begun = any(call.place < entries[-1].place for call in ledger.by_item("begin", MAIN).get(item, ()))
+        begun = any(call.place < entries[-1].place for call in ledger.by_item("begin", MAIN_GROUP).get(item, ()))
         if case.publisher in ("unique", "replace") and not begun and item in ledger.by_item("begin", LATE):
             allowed.add("waiting")  # jobs/unique-messages.md: so far, only the other group has got it
         if case.publisher == "replace" and item in handled:
             if (case.relayed or case.using != "none") and _is_replaced_early(ledger, item):
                 allowed.add("cancelled")  # jobs/unique-messages.md: it began before the commit, or was just relayed
-            if case.crashes and has_effects(case, MAIN) and item not in ledger.by_item("effect"):
+            if case.crashes and has_effects(case, MAIN_GROUP) and item not in ledger.by_item("effect"):
                 allowed.add("cancelled")  # the crash undid its transaction, so it waited again
-        if has_effects(case, MAIN) and item in ledger.by_item("effect"):
+        if has_effects(case, MAIN_GROUP) and item in ledger.by_item("effect"):
             allowed.discard("cancelled")  # its transaction has committed
         if entries[-1].text not in allowed:
             yield f"the record of {item} says {entries[-1].text!r}, and not {allowed}"
 
 
 def sets_end_once(case, ledger):
-    handled, committed = ledger.by_item("handled", MAIN), ledger.by_item("committed")
+    handled, committed = ledger.by_item("handled", MAIN_GROUP), ledger.by_item("committed")
     for one in ledger.of("set"):
         messages = [entry for entry in ledger.of("merged") if entry.text == one.text]
         # guarantees.md, "Duplicates": the handler of the message is a subscriber too.
@@ -437,7 +441,9 @@ def sets_end_once(case, ledger):
 def providers_and_children_end(case, ledger):
     if case.depends != "none":
         provided = Counter()
-        steps = [one for kind in ("provided", "begin", "cleaned up") for one in ledger.of(kind) if one.group != OTHER]
+        steps = [
+            one for kind in ("provided", "begin", "cleaned up") for one in ledger.of(kind) if one.group != OTHER_GROUP
+        ]
         for step in sorted(steps, key=lambda one: one.place):
             provided[step.replica] += {"provided": 1, "cleaned up": -1}.get(step.kind, 0)
             if step.kind == "begin" and provided[step.replica] < 1:
@@ -445,7 +451,7 @@ def providers_and_children_end(case, ledger):
         for replica in (+provided).keys() - {one.replica for one in ledger.of("killed")}:
             yield f"a provider in {replica} was not cleaned up"
     if case.children != "none":
-        for child, calls in Counter(call.count for call in ledger.of("begin", MAIN)).items():
+        for child, calls in Counter(call.count for call in ledger.of("begin", MAIN_GROUP)).items():
             if calls > JOBS_PER_PROCESS:
                 yield f"child {child} has run {calls} jobs"
 
@@ -471,9 +477,9 @@ def unseen_messages_use_no_attempt(case, ledger):
 def a_silent_outage_interrupts_no_handler(case, ledger):
     """It is shorter than the lease. `effects_happen_once` finds the handlers that went on, and were repeated."""
     ends = {entry.call: entry for entry in ledger.of("end")}
-    outcomes = ledger.of("handled", MAIN) + ledger.of("failed") + ledger.of("ill")
+    outcomes = ledger.of("handled", MAIN_GROUP) + ledger.of("failed") + ledger.of("ill")
     for away, _, recovered in _spans(ledger, "silent"):
-        for call in ledger.of("begin", MAIN):
+        for call in ledger.of("begin", MAIN_GROUP):
             end = ends.get(call.call)
             if not end or not away.place < end.place < recovered or call.items[0].act != "hold":
                 continue
@@ -506,7 +512,7 @@ def dead_letters_are_refunded_once(case, ledger):
     if not case.refunds:
         return
     committed = ledger.by_item("effect").keys() if case.in_sql else set()
-    if passed := ledger.by_item("dead", MAIN).keys() - ledger.by_item("refunding").keys() - committed:
+    if passed := ledger.by_item("dead", MAIN_GROUP).keys() - ledger.by_item("refunding").keys() - committed:
         yield f"{passed} were listed without a refund"
     for item, refunds in ledger.by_item("refunded").items():
         if refunds[1:] and case.in_sql and _exactly_once(case):

@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from streamfw.integrations.sync import SyncApp
 from tests.sqs.sender import sqs_sender
 
-from .ledger import OTHER
+from .ledger import OTHER_GROUP
 from .service import id_of
 from .site import in_file
 
@@ -138,7 +138,7 @@ class Publisher:
         case, databases = service.case, service.site.direct
         self._how, using = case.publisher, "none" if direct else case.using
         self._database = databases.get("db" if case.relayed else "default")
-        if service.role == OTHER:
+        if service.role == OTHER_GROUP:
             self._how, using = "plain", "asyncpg" if case.relayed else "none"
         elif self._how == "foreign" and case.on_postgres:
             self._database, using = databases["default"], "asyncpg"

@@ -17,7 +17,7 @@ from tests.dashboard.kit import visiting
 from . import excuses, oracle
 from .cases import HALF_BROKEN
 from .half_broken import HalfBrokenHistory
-from .ledger import BAD, LATE, MAIN, OLD, OTHER, SHORT, Item
+from .ledger import BAD, LATE, MAIN_GROUP, OLD, OTHER_GROUP, SHORT, Item
 from .oracle import RUNNING
 from .publishers import Publisher
 from .replicas import Process, Replica
@@ -109,9 +109,9 @@ class Scenario:
         return not await self.health()
 
     async def red(self):
-        return MAIN in await self.health()
+        return MAIN_GROUP in await self.health()
 
-    def missing(self, group=MAIN, kind="handled"):
+    def missing(self, group=MAIN_GROUP, kind="handled"):
         return oracle.missing(self.case, self.ledger, group, kind)
 
     async def only_failures_wait(self):
@@ -169,7 +169,7 @@ class Scenario:
         if self.missing():
             return False
         await self._read_effects()
-        return not (oracle.has_effects(self.case, MAIN) and self.missing(kind="effect"))
+        return not (oracle.has_effects(self.case, MAIN_GROUP) and self.missing(kind="effect"))
 
     async def all_have_ended(self):
         """Return whether every group has finished what can end, with its effects, records and sets."""
@@ -178,7 +178,7 @@ class Scenario:
             return False
         await self._read_effects()
         failing = oracle.held_by_failures(case, ledger) if case.event == "failing" else set()
-        if oracle.has_effects(case, MAIN) and {item.key for item in self.missing(kind="effect")} - failing:
+        if oracle.has_effects(case, MAIN_GROUP) and {item.key for item in self.missing(kind="effect")} - failing:
             return False
         if case.jobs == "none":
             return True
@@ -259,7 +259,8 @@ class Scenario:
         self.publisher = Publisher(self.web, self.stack)
 
     def calls_at_work(self):
-        calls = self.ledger.of("begin", MAIN)  # before the ends, because a thread may begin a call between the two
+        # Before the ends, because a thread may begin a call between the two.
+        calls = self.ledger.of("begin", MAIN_GROUP)
         killed = {call.call for call in calls if call.count and not psutil.pid_exists(call.count)}  # child processes
         ends = excuses.ends_of_calls(self.ledger)
         return [call for call in calls if ends[call.call] == math.inf and call.call not in killed]
@@ -287,11 +288,11 @@ class Scenario:
             self.late = (await self.start(LATE, LATE)).service
             await self.late.app.pause(self.late.handler)
         elif case.has_other_app:
-            self._other = await self.start(OTHER, OTHER)
+            self._other = await self.start(OTHER_GROUP, OTHER_GROUP)
             self.other = Publisher(self._other.service, self.stack)
         await self.start_web(OLD)
         if case.layers == "tracing":
-            watched = Service(case, self.site, self.ledger, MAIN, "dashboard").app
+            watched = Service(case, self.site, self.ledger, MAIN_GROUP, "dashboard").app
             self._operator = await self.stack.enter_async_context(visiting(watched, interval=2.0))
         await self._look()
 
@@ -302,7 +303,7 @@ class Scenario:
         items = self.items(keys, act)
         await self.publisher.publish(*items)
         if self.case.has_other_app:
-            await self.other.publish(*(Item(item.key, item.number, OTHER) for item in items))
+            await self.other.publish(*(Item(item.key, item.number, OTHER_GROUP) for item in items))
         return items
 
     async def _traffic(self):
@@ -339,12 +340,12 @@ class Scenario:
         ledger, (item,) = self.ledger, self.items(["cancelled"], "cancel")
 
         def interrupted():
-            call = ledger.by_item("begin", MAIN)[item][-1]
+            call = ledger.by_item("begin", MAIN_GROUP)[item][-1]
             killed = self.case.children != "none" and not psutil.pid_exists(call.count)
             return killed or any(end.call == call.call for end in ledger.of("end"))
 
         await self.publisher.publish(item)
-        await self.until("the job that will be cancelled", lambda: item in ledger.by_item("begin", MAIN))
+        await self.until("the job that will be cancelled", lambda: item in ledger.by_item("begin", MAIN_GROUP))
         id = ledger.by_item("id")[item][0].text
         await self.until("its cancellation", lambda: self.web.jobs.cancel(id))
         ledger.note("cancelled", item)
@@ -413,7 +414,7 @@ class Scenario:
         await self._look()
         ledger.note("finished")
         if ledger.of("give up"):  # a unique message for which another has stood in may still be failing
-            for replica in [one for one in self.replicas if one.role == MAIN]:
+            for replica in [one for one in self.replicas if one.role == MAIN_GROUP]:
                 await self.stop(replica)
             await self.read_dead_letters()
         replicas, self.replicas = self.replicas, []

@@ -53,10 +53,10 @@ from .ledger import (
     DRAIN,
     LATE,
     LONG,
-    MAIN,
+    MAIN_GROUP,
     NEW,
     OLD,
-    OTHER,
+    OTHER_GROUP,
     PEER,
     REBALANCE,
     SHORT,
@@ -87,12 +87,12 @@ class Service:
     def __init__(self, case, site, ledger, role, replica=None, config=OLD, doomed=False):
         self.case, self.site, self.ledger, self.role, self.replica = case, site, ledger, role, replica or role
         self.name = "item" if case.source == "wal" else site.name
-        if role == OTHER and case.neighbours == "login":
+        if role == OTHER_GROUP and case.neighbours == "login":
             self.name = f"{site.name}_other"
         self.config, self.group = config, f"{role}{site.name}"
         self.requests, self.effects = f"{site.name}_requests", f"{site.name}_effects"
-        self.store = "db" if "db" in site.urls or role == OTHER else "default"
-        self._has_store = case.store == "db" and role != OTHER
+        self.store = "db" if "db" in site.urls or role == OTHER_GROUP else "default"
+        self._has_store = case.store == "db" and role != OTHER_GROUP
         self._db = {} if self._has_store else {"store": "db"}  # for components, which need no name with a store
         self._short = doomed or case.pace == "slow" or case.has("blip", "lost", "silent", "cutoff")
         # The standby may have a lease of the failing key, or of the web app's relay, which its owner has ended since.
@@ -101,7 +101,7 @@ class Service:
         self._short = self._short or (case.source == "nats" and case.has("kill") and self.replica == PEER)
         self._lease = SHORT if self._short or case.has("outage") else LONG
         # databases/inbox.md: an app that sets group= keeps its marks under its former name
-        self._scope = "default" if (case.change, config, role) == ("name", NEW, MAIN) else None
+        self._scope = "default" if (case.change, config, role) == ("name", NEW, MAIN_GROUP) else None
         layers = [layer] if case.layers == "middleware" else []
         tracked = []
         if case.outbox == "tracked" and role != LATE:
@@ -112,22 +112,22 @@ class Service:
         else:
             layers_of_the_app = inbox if case.inbox_on == "app" else []
         self.merges, self._router, self.jobs = f"{site.name}_merges", Router(), None
-        if case.jobs != "none" and role in (MAIN, WEB):
+        if case.jobs != "none" and role in (MAIN_GROUP, WEB):
             self.jobs = Jobs(self.name, **(self._db if case.records_apart else {}))
         self.app = App(
             self._router,
-            name=None if (case.change, config) == ("name", OLD) and role in (MAIN, WEB) else self.group,
-            config=site.aliases(case, config) if role != OTHER else None,
-            lifespan=self._obeying if role == MAIN else None,
+            name=None if (case.change, config) == ("name", OLD) and role in (MAIN_GROUP, WEB) else self.group,
+            config=site.aliases(case, config) if role != OTHER_GROUP else None,
+            lifespan=self._obeying if role == MAIN_GROUP else None,
             brokers=self._brokers(),
-            middleware=[self._noting_attempts] * (case.has("lost") and role == MAIN) + layers + layers_of_the_app,
+            middleware=[self._noting_attempts] * (case.has("lost") and role == MAIN_GROUP) + layers + layers_of_the_app,
             publish_middleware=layers + tracked,
             outbox=self._outbox(),
             store="db" if self._has_store else None,
             tracer=OtelTracer(_TRACES) if case.layers == "tracing" else None,
             watchdog=None,  # the event loop is shared with other cases
             stall_timeout=STALL,
-            drain_timeout=DRAIN if (case.pace, role) == ("slow", MAIN) else 120,
+            drain_timeout=DRAIN if (case.pace, role) == ("slow", MAIN_GROUP) else 120,
             components=[self.jobs] if self.jobs else [],
         )
         self.app.identity = case._asdict(), site.ledger, self.replica
@@ -157,7 +157,7 @@ class Service:
         }
         if self.role == WEB:
             brokers.pop("marks", None)
-        if self.role == OTHER and case.neighbours == "app":
+        if self.role == OTHER_GROUP and case.neighbours == "app":
             return {"db": brokers.get("default"), **brokers, "default": f"memory://other{self.site.name}"}
         others = {name: self._broker(url, options) for name, url in urls.items() if not url.startswith("postgres")}
         return {"default": f"memory://{self.site.name}", **others, **brokers}
@@ -166,12 +166,12 @@ class Service:
         """Return a broker that is not Postgres."""
         case, lease = self.case, SHORT if self._short else LONG
         if url.startswith("kafka"):
-            slow = (case.pace, self.role) == ("slow", MAIN)
+            slow = (case.pace, self.role) == ("slow", MAIN_GROUP)
             return KafkaBroker(
                 url,
                 create_topics=True,
                 partitions=2,
-                session_timeout=2 * SHORT if self._short and self.role == MAIN else 120,
+                session_timeout=2 * SHORT if self._short and self.role == MAIN_GROUP else 120,
                 rebalance_drain=REBALANCE if slow else 30,
                 fetch_wait=0.5,
             )
@@ -188,12 +188,12 @@ class Service:
 
     def _inbox(self):
         case = self.case
-        own = case.transaction == "own" and (case.on_postgres or case.source == "memory") and self.role != OTHER
+        own = case.transaction == "own" and (case.on_postgres or case.source == "memory") and self.role != OTHER_GROUP
         if case.source in ("sqlite", "mysql") and case.transaction != "store" and not case.has("outage"):
-            own = self.role != OTHER
+            own = self.role != OTHER_GROUP
         own = own and case.change != "move"
         store = "marks" if case.marks == "other" else "default" if own else self.store
-        if self.role == OTHER:
+        if self.role == OTHER_GROUP:
             # A copy must not outlive its mark. A busy machine can end the short lease of any relay.
             has_short_leases = case.crashes or case.pace == "slow"
             resent = (case.outbox == "tracked" and case.crashes) or (case.relayed and has_short_leases)
@@ -213,7 +213,10 @@ class Service:
             return None  # the store adds one
         options = {"always": self.case.outbox == "always", "relay": self.role != WEB}
         if self.case.outbox == "wal":
-            options |= {"emit": True, "group": f"{OTHER if self.role == OTHER else MAIN}{self.site.name}"}
+            options |= {
+                "emit": True,
+                "group": f"{OTHER_GROUP if self.role == OTHER_GROUP else MAIN_GROUP}{self.site.name}",
+            }
         return Outbox(**self._db, backoff=Backoff(first=0.1, max=1), **options)
 
     def _source(self, name):
@@ -238,7 +241,7 @@ class Service:
     def _subscribe(self, inbox, tracked):
         case = self.case
         order = "key" if case.order == "key" else None
-        if self.role == OTHER:
+        if self.role == OTHER_GROUP:
             self.app.subscriber(self.name, ordered_by=order, middleware=inbox + tracked)(self._handler("single", False))
             return
         own = "default" if case.source in ("memory", "wal") or (case.queue == "shared" and case.on_postgres) else True
@@ -256,30 +259,30 @@ class Service:
         more = {"max_age": 10 * LONG} if case.expiry == "max_age" else {}
         if case.has("failover") and case.on_postgres:  # so that a few messages are a backlog
             more["prefetch"] = 4
-        if case.refunds and self.role == MAIN:
+        if case.refunds and self.role == MAIN_GROUP:
             more["on_dead_letter"] = self._refund
-        elif case.expiry == "dead" and self.role == MAIN:
+        elif case.expiry == "dead" and self.role == MAIN_GROUP:
             more["expired"] = DeadLetter
         if case.depends != "none":
             more["dependencies"] = [Depends(self._provider())]
         marks, handler = self.app, self._handler(case.handler, case.in_sql)
         if case.orm != "none":
             handler = handler_with_orm(self)
-        if case.children != "none" and self.role == MAIN:
+        if case.children != "none" and self.role == MAIN_GROUP:
             marks, handler = self._router, in_child  # a router leaves no mark on the shared function
             options["workers"] = min(2, options["workers"])  # each is a process
             more |= {"run_in": "process", "jobs_per_process": JOBS_PER_PROCESS}
-        is_template = case.has_template and self.role == MAIN
+        is_template = case.has_template and self.role == MAIN_GROUP
         self.handler = marks.subscriber(
             Template(self.name[0] + "{rest}") if is_template else self._source(self.name),
             batch=Batch(3, wait=0.02) if case.handler == "batch" else None,
-            limit=self._limit() if self.role == MAIN else None,
+            limit=self._limit() if self.role == MAIN_GROUP else None,
             middleware=inbox + tracked + ([self._noting_rollbacks] if commit else []),
             commit=commit,
             **options,
             **more,
         )(handler)
-        if case.jobs == "sets" and self.role == MAIN:
+        if case.jobs == "sets" and self.role == MAIN_GROUP:
             in_unit = options["transactional"]
             if case.queue == "shared" and case.transaction == "own" and case.records_apart:
                 in_unit = False  # the merges are a plain queue, for which build() refuses this transaction
@@ -289,7 +292,7 @@ class Service:
                 done = [finished.value[int(id.rpartition(".")[2])] for id in finished.done]
                 self._note("merged", *done, text=finished.id, count=len(finished.failed))
 
-        if case.publisher == "handler" and self.role == MAIN:
+        if case.publisher == "handler" and self.role == MAIN_GROUP:
 
             async def front(item: Item):
                 await self._pass_on(item, None)
@@ -325,7 +328,7 @@ class Service:
 
     def deadline(self, item):
         """Return the options of a publish that give an item its deadline. A stale one is past it."""
-        if self.role == OTHER or self.case.expiry == "none":
+        if self.role == OTHER_GROUP or self.case.expiry == "none":
             return {}
         if self.case.expiry == "max_age":
             return {"headers": {DUE: str(time.time() - 20 * LONG)}} if item.act == "stale" else {}
@@ -379,7 +382,7 @@ class Service:
             self._note("end", call=call)
 
     def _holds(self, items, began):
-        return self.role == MAIN and holds(self.case, self.ledger, items, began)
+        return self.role == MAIN_GROUP and holds(self.case, self.ledger, items, began)
 
     def _block_if_due(self, items):
         """The blocking peer blocks its loop at its first message, and at its first held one."""
@@ -421,7 +424,7 @@ class Service:
         """Pause or resume the whole group, and wait for this replica. Return False if no database can keep that."""
         built = self.app.build()
         one = next(one for one in built.subscribers if one.declaration.handler is self.handler)
-        keeper = pausing.keeper_of(one.broker, built.brokers, built.store)
+        keeper = pausing.pause_database_of(one.broker, built.brokers, built.store)
         if keeper is None or not built.brokers[keeper].offers(PauseStore):
             return False
         change = pausing.pause_groups if order == "pause" else pausing.resume_groups
@@ -433,7 +436,7 @@ class Service:
 
     def _first_time(self, items, step):
         """Return True once for each item whose transaction shall end as the case's `commits` say."""
-        if self.role != MAIN or self.case.transaction == "none":
+        if self.role != MAIN_GROUP or self.case.transaction == "none":
             return False
         acted = self.ledger.by_item("acted", step)
         if new := [item for item in items if item.act == self.case.commits and item not in acted]:
@@ -448,14 +451,14 @@ class Service:
     async def _handle(self, items, sql):
         with self._call(items) as (call, began):
             await asyncio.sleep(0.01)
-            for item in items if self.role == MAIN else ():
+            for item in items if self.role == MAIN_GROUP else ():
                 if sql is not None:
                     await sql.execute("insert into effect (item) values ($1)", msgspec.json.encode(item).decode())
                 elif self.case.in_kafka:
                     await self.app.publish(self.effects, item, key=item.key)
             while self._holds(items, began):  # noqa: ASYNC110, another process may write the ledger
                 await asyncio.sleep(0.05)
-            if self.role == MAIN and any(item.act == "cancel" for item in items):
+            if self.role == MAIN_GROUP and any(item.act == "cancel" for item in items):
                 await asyncio.Event().wait()
             if self._first_time(items, "handle"):
                 if self.case.commits != "slow":
@@ -467,13 +470,13 @@ class Service:
     def _handle_blocking(self, item, execute):
         with self._call([item]) as (call, began):
             time.sleep(0.01)
-            if execute and self.role == MAIN:
+            if execute and self.role == MAIN_GROUP:
                 execute("insert into effect (item) values ($1)", msgspec.json.encode(item).decode())
             while self._holds([item], began):
                 if any(one.replica == self.replica for one in self.ledger.of("drained")):
                     raise Failure("a thread ends with its process")
                 time.sleep(0.05)
-            if self.role == MAIN and item.act == "cancel":  # a thread cannot be stopped, but must not be retried
+            if self.role == MAIN_GROUP and item.act == "cancel":  # a thread cannot be stopped, but must not be retried
                 while not self.ledger.of("cancelled") and not self.ledger.of("released"):
                     time.sleep(0.05)
                 raise Failure("cancelled")
@@ -501,7 +504,7 @@ class Service:
             _HANDLED.reset(token)
 
     def _finish(self, items, call):
-        bad = [item for item in items if item.key == BAD and self.role == MAIN]
+        bad = [item for item in items if item.key == BAD and self.role == MAIN_GROUP]
         if bad and self.case.transaction != "none":
             bad = items
         if good := [item for item in items if item not in bad]:

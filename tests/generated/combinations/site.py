@@ -23,7 +23,7 @@ from tests.services.proxy import Proxy
 from . import logins
 from .cases import HALF_BROKEN
 from .economy import know_array_types, read_array_types
-from .ledger import BACK, MAIN, NEW, OTHER, TIMEOUT
+from .ledger import BACK, MAIN_GROUP, NEW, OTHER_GROUP, TIMEOUT
 from .levers import Levers
 
 _SETTINGS = {
@@ -150,7 +150,7 @@ class Site:
     array_types: dict = field(default_factory=dict)
 
     def urls_of(self, role, case, config):
-        urls = self.urls | self.neighbour if role == OTHER else dict(self.urls)
+        urls = self.urls | self.neighbour if role == OTHER_GROUP else dict(self.urls)
         if (case.change, config) == ("move", NEW):
             urls["default"] = self.target
         elif (case.change, config) == ("url", NEW):
@@ -291,8 +291,8 @@ async def _add_broker(kind, case, servers, site, levers, stack):
         levers.nats = await _in_thread(stack, nats.own(servers.directory, users=users))
         if not users:
             return levers.nats.url
-        site.neighbour["default"] = levers.nats.url_as(OTHER)
-        return levers.nats.url_as(MAIN)
+        site.neighbour["default"] = levers.nats.url_as(OTHER_GROUP)
+        return levers.nats.url_as(MAIN_GROUP)
     if case.neighbours == "login":
         own, site.neighbour["default"] = await asyncio.to_thread(logins.on_redis, servers.redis, site.name)
         return own

@@ -20,7 +20,7 @@ from .cases import (
     pairwise,
     random_cases,
 )
-from .ledger import MAIN
+from .ledger import MAIN_GROUP
 from .running import run
 from .service import Service
 from .site import Site, databases_of, needs_impatient_rabbit, servers
@@ -98,7 +98,7 @@ def test_build_refuses_with_the_listed_reason(pattern, reason):
         if case.change == "move":
             site.urls["default"] = site.urls["db"] = site.urls["db" if case.on_postgres else "default"]
         with pytest.raises(ExceptionGroup) as refusal:
-            Service(case, site, None, MAIN).app.build()
+            Service(case, site, None, MAIN_GROUP).app.build()
         assert any(reason in str(error) for error in refusal.value.exceptions), f"{case}: {refusal.value}"
 
 

@@ -5,12 +5,12 @@ from contextlib import closing
 import pytest
 
 from .cases import Case
-from .ledger import LATE, OTHER, Item, Ledger
+from .ledger import LATE, OTHER_GROUP, Item, Ledger
 from .oracle import JOBS_PER_PROCESS, LOG_LINES, OVERDUE, PROBES, RATE, judge
 
 pytestmark = pytest.mark.xdist_group("combinations")
 
-A, B, C, FOREIGN = Item("a", 1), Item("a", 2), Item("c", 3), Item("a", 1, OTHER)
+A, B, C, FOREIGN = Item("a", 1), Item("a", 2), Item("c", 3), Item("a", 1, OTHER_GROUP)
 STALE, UNWANTED = Item("s", 1, act="stale"), Item("u", 1, act="cancel")
 MANY = [Item("a", number) for number in range(RATE + 1)]
 
@@ -85,7 +85,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
     (1, "publisher=replace", sent(A, B) + ran(A)),
     (2, "", fact("undone", A) + ran(A)),
-    (2, "neighbours=app", sent(FOREIGN) + ran(FOREIGN) + ran(FOREIGN, group=OTHER)),
+    (2, "neighbours=app", sent(FOREIGN) + ran(FOREIGN) + ran(FOREIGN, group=OTHER_GROUP)),
     (2, "", sent(A) + ran(A) + fact("misnamed", A, text="elsewhere")),
     (0, "order=key commit=shared", sent(A, B) + ran(B) + fact("rolled back", B) + ran(A) + ran(B, call="b")),
     (3, "order=key commit=shared", sent(A, B) + ran(A) + fact("rolled back", A) + ran(B) + AGAIN),
@@ -179,7 +179,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (12, "depends=generator", sent(A) + fact("provided") + ran(A)),
     (12, "children=replaced", sent(A) + fact("begin", A) * JOBS_PER_PROCESS + ran(A)),
     (15, "", sent(A) + waited() + ran(A)),
-    (15, "", sent(A) + waited(group=OTHER, text="paused") + ran(A)),
+    (15, "", sent(A) + waited(group=OTHER_GROUP, text="paused") + ran(A)),
     (0, "", sent(A) + waited(count=503) + ran(A)),
     (0, "", sent(A) + waited(text="paused") + ran(A)),
     (0, "", sent(A) + waited("status", text="1 waiting") + ran(A)),

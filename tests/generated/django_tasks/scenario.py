@@ -21,7 +21,7 @@ from plan import PLACES, draw
 from shop import tasks
 from views import check_dashboard, command, judge_admin, judge_status
 
-from streamfw.integrations.django.admin.store import ask
+from streamfw.integrations.django.admin.store import run_on_store
 from streamfw.jobs.listing import list_jobs
 
 PATIENCE = 90
@@ -53,7 +53,7 @@ def result_of(call):
 
 
 def firing_times(schedule):
-    page = ask(lambda connection: list_jobs(connection, name=f"schedule.tasks.{schedule}", limit=1000))
+    page = run_on_store(lambda connection: list_jobs(connection, name=f"schedule.tasks.{schedule}", limit=1000))
     return [datetime.fromisoformat(job.id.partition("@")[2]).timestamp() for job in page.jobs]
 
 

@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from streamfw.testing.conformance._promises_sharing import FIGURE
+from streamfw.testing.conformance._promises_sharing import HANDOVER_PROPERTY
 from tests.services import redis, redis_cluster
 
 from .forks import fork_server
@@ -20,9 +20,11 @@ _END_READERS = "select pg_terminate_backend(active_pid, 60000) from pg_replicati
 def pytest_terminal_summary(terminalreporter):
     """Print the slowest hand-overs. They should take under two seconds, but no test may depend on the machine."""
     reports = terminalreporter.stats.get("passed", ())
-    figures = [(value, one.head_line) for one in reports for name, value in one.user_properties if name == FIGURE]
+    figures = [
+        (value, one.head_line) for one in reports for name, value in one.user_properties if name == HANDOVER_PROPERTY
+    ]
     if figures:
-        terminalreporter.section(f"{FIGURE}, slowest of {len(figures)}")
+        terminalreporter.section(f"{HANDOVER_PROPERTY}, slowest of {len(figures)}")
     for seconds, test in sorted(figures, reverse=True)[:10]:
         terminalreporter.line(f"{seconds:5.2f} {test}")
 

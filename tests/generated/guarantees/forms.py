@@ -9,14 +9,14 @@ import streamfw_sqlite
 from streamfw import Shared
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.testing.conformance import _service
-from streamfw.testing.conformance._service import LONG
+from streamfw.testing.conformance._service import LONG_SECONDS
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_nats import NatsBroker
 from streamfw_postgres import Log, PostgresOffsets, Wal
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue, Stream
 from streamfw_redis import RedisBroker
 
-SHORT = _service.SHORT
+SHORT = _service.SHORT_LEASE_SECONDS
 _ROLES = {role: role for role in ("attempts", "due", "headers", "payload", "message_id")} | {"key": "lane"}
 _INDEXES = ["create index job_due on job (due, id)", "create index job_lane on job (lane, id)"]
 TABLES = {
@@ -41,7 +41,7 @@ TABLES = {
 
 
 @dataclass
-class Site(_service.Site):
+class Site(_service.Workspace):
     """What one cell owns: a name, a directory, its broker's URL, and a Postgres database if it needs one."""
 
     url: str
@@ -59,7 +59,7 @@ class Form:
     needs_store: bool = False
     app_store: str | None = None  # the app's setting, which names a SQLite file
 
-    def brokers(self, site, lease=LONG, member=None):
+    def brokers(self, site, lease=LONG_SECONDS, member=None):
         """Return the brokers of an app. `member` is a name that a process keeps over its restarts."""
         found = {"default": self._broker(site, lease, member)}
         if self.needs_store:
@@ -91,7 +91,7 @@ class Form:
                     site.url,
                     create_topics=True,
                     partitions=3,
-                    session_timeout=120 if member or lease == LONG else 6,
+                    session_timeout=120 if member or lease == LONG_SECONDS else 6,
                     static_member=member,
                     request_timeout=25,
                     connect_timeout=60,

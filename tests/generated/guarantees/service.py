@@ -16,16 +16,16 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw.testing.conformance import _service
 from streamfw.testing.conformance._service import Failure
 from streamfw_sqlite import SqliteBroker
-from tests.generated.combinations.ledger import MAIN, Item
+from tests.generated.combinations.ledger import MAIN_GROUP, Item
 
-from .forms import FORMS, LONG, Site
+from .forms import FORMS, LONG_SECONDS, Site
 
 BEAT = 0.1  # seconds between two notes of a handler that runs until it is cancelled
 BESIDE = "beside"  # a second broker of the app, and the name of its queue
 
 
 @dataclass(kw_only=True)
-class Plan(_service.Plan):
+class Plan(_service.ProcessPlan):
     """One member of a cell, on one of our forms.
 
     - `beside`: it has a second broker: "sqlite" with the same handler, or "full", which gets the handler's results.
@@ -81,7 +81,7 @@ class Service(_service.Service):
             options["publishes"] = Publisher(BESIDE, broker=BESIDE)
             self.app.subscriber(BESIDE, broker=BESIDE)(self._sink())
         elif plan.beside and plan.groups:
-            self.app.subscriber(BESIDE, broker=BESIDE, attempts=options.get("attempts"))(self._handler(MAIN))
+            self.app.subscriber(BESIDE, broker=BESIDE, attempts=options.get("attempts"))(self._handler(MAIN_GROUP))
         if options.get("transactional"):
             self.app.subscriber(f"{site.name}.results", group=f"results_{site.name}")(self._sink())
         for group in plan.groups:
@@ -97,15 +97,15 @@ class Service(_service.Service):
     async def _freeze(self, message, call_next):
         """The event loop does not turn between the suspension and the call, so only the clock can tell of the loss."""
         if not self._ledger.of("frozen"):
-            self._note("frozen")
-            while not self._is_open():
+            self._record("frozen")
+            while not self._is_gate_open():
                 time.sleep(0.01)  # noqa: ASYNC251
         try:
             return await call_next(message)
         except Exception:
             return None
         finally:
-            self._note("thawed")
+            self._record("thawed")
 
     def _handler(self, group):
         handle = super()._handler(group)
@@ -117,17 +117,17 @@ class Service(_service.Service):
             return handle_in_thread
         return handle
 
-    async def _act(self, step, item):
+    async def _perform_step(self, step, item):
         if self._plan.ill:
             raise Failure("wrong password")
         match step:
             case "beat":
                 while True:
                     await asyncio.sleep(BEAT)
-                    self._note("beat")
+                    self._record("beat")
             case "linger":
                 await asyncio.sleep(1)
-            case "ambush" if not self._is_open():
+            case "ambush" if not self._is_gate_open():
                 await asyncio.sleep(0.3)  # other handlers have begun by then, if they may
                 os.kill(os.getpid(), signal.SIGKILL)
             case "emit" | "spoil":
@@ -135,19 +135,19 @@ class Service(_service.Service):
                 if step == "spoil":
                     raise Failure("rolled back")
             case _:
-                await super()._act(step, item)
+                await super()._perform_step(step, item)
 
     def _merge(self):
         async def merge(finished: Finished[int]) -> None:
-            self._note("merged", count=finished.value, text=f"{finished.done} {finished.failed}")
+            self._record("merged", count=finished.value, text=f"{finished.done} {finished.failed}")
 
         return merge
 
     def _sink(self):
         async def sink(number: int) -> None:
             if self._plan.beside == "full":
-                await self._gate()
-            self._note("result", count=number)
+                await self._wait_for_gate()
+            self._record("result", count=number)
 
         return sink
 
@@ -157,7 +157,7 @@ class Service(_service.Service):
 
         async def fetch_or_hang(fetch, limit, max_bytes):
             if hang.exists():
-                self._note("hangs")
+                self._record("hangs")
             while hang.exists():  # noqa: ASYNC110, another process removes it
                 await asyncio.sleep(0.05)
             return await fetch(limit, max_bytes)
@@ -175,5 +175,5 @@ class Service(_service.Service):
         broker.new_connection = connection_that_hangs
 
 
-def broker_beside(site, lease=LONG):
+def broker_beside(site, lease=LONG_SECONDS):
     return SqliteBroker(f"sqlite:///{site.directory}/beside.db", lease=lease, busy_timeout=120, synchronous="normal")

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from streamfw import App, Backoff, subscriber
 
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 
 AT_ONCE = Backoff(first=0.01, max=0.01)
 
@@ -23,7 +23,7 @@ class Shop:
         return App(*handlers, name="shop", brokers=brokers, **options)
 
     def subscriber(self, **options):
-        source = FORMS[self.cell.form].source(self.cell.site, "main", LONG)
+        source = FORMS[self.cell.form].source(self.cell.site, "main", LONG_SECONDS)
         order = "key" if self.cell.ordered else None
         return subscriber(source, group="main", ordered_by=order, backoff=AT_ONCE, **options)
 

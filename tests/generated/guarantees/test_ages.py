@@ -54,7 +54,7 @@ async def test_a_message_in_the_outbox_stays_due(cell_name, site, monkeypatch, r
         return [refusal("not now", name=one.name, message_id=one.message_id) for one in messages]
 
     monkeypatch.setattr(MemoryConnection, "publish", refuse)
-    monkeypatch.setattr("streamfw.outbox.outbox.LATE", 0.0)
+    monkeypatch.setattr("streamfw.outbox.outbox.KEEP_AGE_AFTER_SECONDS", 0.0)
     brokers = {**FORMS[cell_name.partition("-")[0]].brokers(site), "away": "memory://"}
     async with App(brokers=brokers, store="default", outbox=Outbox(always=True)).running() as app:
         before = time.time()

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from streamfw.testing.conformance._promises_crashes import DEATHS, harmless_letters, restarted_until
+from streamfw.testing.conformance._promises_crashes import MAX_DEATHS, harmless_dead_letters, restart_until
 
 from .cell import MORTAL, cells
 from .forms import SHORT
@@ -31,7 +31,7 @@ async def test_a_killer_spares_the_other_broker(cell, killer_is):
         return {killer, harmless} <= {*cell.handled(), *await dead()}
 
     # Each restart waits for the leases, so that both messages are due at its start.
-    if not await restarted_until(cell, both_ended, DEATHS if ends else 5, wait=SHORT, **options):
+    if not await restart_until(cell, both_ended, MAX_DEATHS if ends else 5, wait=SHORT, **options):
         cell.open_gate()
         await cell.start(static=True, **options)
         await cell.until("both messages have ended", both_ended, tick=0.2)
@@ -85,4 +85,4 @@ async def test_a_long_job_is_isolated_after_repeated_kills_and_the_state_says_so
 @cells("", ["rabbit_quorum-key"])
 async def test_fourteen_killers_take_no_other_with_them(cell):
     """The exception to "many killers" names this number."""
-    assert not await harmless_letters(cell, 14)
+    assert not await harmless_dead_letters(cell, 14)

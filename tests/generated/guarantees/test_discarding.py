@@ -10,14 +10,14 @@ from streamfw import App
 from streamfw.discarding import discard, purge
 from streamfw.discarding.records import JobRecords
 from streamfw.errors import Unsupported
-from streamfw.jobs.sending import Sender
+from streamfw.jobs.sending import JobSender
 from streamfw.message import ERROR
-from tests.generated.combinations.ledger import MAIN
+from tests.generated.combinations.ledger import MAIN_GROUP
 from tests.helpers import eventually
 from tests.store.store_kit import collector
 
 from .cell import CELLS, ORDERED, cells, plan_of, refusal
-from .forms import LONG
+from .forms import LONG_SECONDS
 from .service import Service
 
 OTHER = "other"
@@ -30,7 +30,9 @@ async def operator(cell):
     """An app that publishes jobs, and what a command knows about the members."""
     service = Service(plan_of(cell.name, cell.site, groups=(), jobs="wal" not in cell.name), None)
     service.built = Service(plan_of(cell.name, cell.site, jobs="wal" not in cell.name), None).app.build()
-    (service.main,) = (one.subscription for one in service.built.subscribers if one.subscription.group.startswith(MAIN))
+    (service.main,) = (
+        one.subscription for one in service.built.subscribers if one.subscription.group.startswith(MAIN_GROUP)
+    )
     async with service.app.running():
         yield service
 
@@ -53,7 +55,7 @@ async def test_a_purge_empties_one_group_and_ends_its_jobs(cell, operator):
         return
     other = () if refusal(cell.name, "groups") else (OTHER,)
     if other:
-        await cell.register(groups=(MAIN, OTHER))
+        await cell.register(groups=(MAIN_GROUP, OTHER))
     member = await cell.start(jobs=True)
     failing, members = cell.item("key0", "wait"), cell.items(3)
     first = await operator.app.publish(cell.site.name, failing, key=failing.key)
@@ -115,7 +117,8 @@ async def test_the_message_that_holds_a_key_becomes_a_dead_letter(cell, operator
         with pytest.raises(Unsupported, match=r"(Postgres|RabbitMQ) cannot make one message a dead letter"):
             await discard(connection, operator.main, "any", **options)
         return
-    lease = LONG if re.fullmatch(ONLY_STOPPED, cell.name) else 60  # a table stores a pause that outlasts the lease
+    # A table stores a pause that outlasts the lease.
+    lease = LONG_SECONDS if re.fullmatch(ONLY_STOPPED, cell.name) else 60
     member = await cell.start(jobs=True, lease=lease)
     holder, behind = cell.item("key", "wait pass"), cell.item("key")
     id, _ = [await operator.app.publish(cell.site.name, item, key="key") for item in (holder, behind)]
@@ -153,9 +156,9 @@ async def test_the_message_that_holds_a_key_becomes_a_dead_letter(cell, operator
 @pytest.mark.parametrize("with_app", [True, False])
 async def test_a_purge_ends_a_job_whose_record_comes_after_its_message_is_gone(cell, operator, monkeypatch, with_app):
     knows_store = with_app or cell.name.startswith("redis")  # whose records are in another broker
-    await cell.register(groups=(MAIN,))
+    await cell.register(groups=(MAIN_GROUP,))
     accepted, is_gone = asyncio.Event(), asyncio.Event()
-    published, end = Sender.published, JobRecords.end
+    published, end = JobSender.add_published, JobRecords.end_jobs
 
     async def record_late(*arguments):
         accepted.set()
@@ -168,8 +171,8 @@ async def test_a_purge_ends_a_job_whose_record_comes_after_its_message_is_gone(c
         await publishing
         return ended
 
-    monkeypatch.setattr(Sender, "published", record_late)
-    monkeypatch.setattr(JobRecords, "end", end_before_the_record)
+    monkeypatch.setattr(JobSender, "add_published", record_late)
+    monkeypatch.setattr(JobRecords, "end_jobs", end_before_the_record)
     publishing = asyncio.create_task(operator.app.publish(cell.site.name, cell.item("key0")))
     await accepted.wait()
 
@@ -203,9 +206,9 @@ async def assert_removal_ends_the_window(app, built, subscription, payload, how)
 @cells("stored_redis-none stored_rabbit-none", [name for name in CELLS if re.fullmatch("stored_.*-none", name)])
 @pytest.mark.parametrize("how", ["purge", "discard"])
 async def test_a_removal_from_any_broker_ends_the_window_in_the_store(cell, how):
-    await cell.register(groups=(MAIN,))
+    await cell.register(groups=(MAIN_GROUP,))
     built = Service(plan_of(cell.name, cell.site), None).app.build()
-    (main,) = (one.subscription for one in built.subscribers if one.subscription.group.startswith(MAIN))
+    (main,) = (one.subscription for one in built.subscribers if one.subscription.group.startswith(MAIN_GROUP))
     async with Service(plan_of(cell.name, cell.site, groups=()), None).app.running() as app:
         await assert_removal_ends_the_window(app, built, main, cell.item("key0"), how)
 
@@ -230,7 +233,7 @@ async def test_a_removal_ends_the_window_in_any_store(request, tmp_path, migrate
 async def test_a_purge_that_cannot_read_its_messages_says_that_their_windows_stay(cell):
     await cell.start()
     built = Service(plan_of(cell.name, cell.site), None).app.build()
-    (main,) = (one.subscription for one in built.subscribers if one.subscription.group.startswith(MAIN))
+    (main,) = (one.subscription for one in built.subscribers if one.subscription.group.startswith(MAIN_GROUP))
     async with Service(plan_of(cell.name, cell.site, groups=()), None).app.running() as app:
         await app.publish_unique(main.name, cell.item("key0"), "first", window=600)
         removed = await purge(app.connection(), main, built=built)

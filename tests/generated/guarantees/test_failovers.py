@@ -22,7 +22,7 @@ from tests.services.postgres_pair import pair
 from tests.services.proxy import Proxy
 
 from .cell import CELLS, cells
-from .forms import FORMS, LONG, TABLES, Site
+from .forms import FORMS, LONG_SECONDS, TABLES, Site
 
 pytestmark = pytest.mark.slow
 
@@ -126,7 +126,7 @@ class Shop:
         self.begun, self.held, self.gate = [], set(), asyncio.Event()
 
     def app(self, url):
-        source = self._form.source(self._site, "main", LONG)
+        source = self._form.source(self._site, "main", LONG_SECONDS)
 
         @subscriber(source, group="main", workers=8, ordered_by="key" if self.is_ordered else None)
         async def handle(number: int) -> None:

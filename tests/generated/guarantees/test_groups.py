@@ -1,6 +1,6 @@
 """Groups that are created before their subscribers run."""
 
-from tests.generated.combinations.ledger import MAIN, OTHER
+from tests.generated.combinations.ledger import MAIN_GROUP, OTHER_GROUP
 
 from .cell import CELLS, cells, plan_of, refusal
 from .service import Service
@@ -8,7 +8,7 @@ from .service import Service
 
 @cells("postgres_wal-none", among=[name for name in CELLS if not name.startswith("memory")])
 async def test_created_groups_miss_nothing(cell):
-    groups = (MAIN,) if refusal(cell.name, "groups") else (MAIN, OTHER)
+    groups = (MAIN_GROUP,) if refusal(cell.name, "groups") else (MAIN_GROUP, OTHER_GROUP)
     app = Service(plan_of(cell.name, cell.site, groups=groups), None).app
     assert not any(one.left_out for one in await app.create_groups())
     items = [*await cell.publish(*cell.items(3))]

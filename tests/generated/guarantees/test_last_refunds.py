@@ -10,7 +10,7 @@ from tests.helpers import PATIENCE, eventually
 from tests.virtual_time import elapsed, in_virtual_time
 
 from .cell import cells
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 from .test_templates import PLAIN, SERVERS
 
 REMAIN = "dead letters still wait"
@@ -25,7 +25,7 @@ def pumps_of(app):
 async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENCE, is_paused=False):
     """Return the number of listed letters."""
     form = FORMS[cell.form]
-    brokers = form.brokers(cell.site, LONG)
+    brokers = form.brokers(cell.site, LONG_SECONDS)
     app = App(name=cell.site.name, brokers=brokers, store=form.app_store, watchdog=None, drain_timeout=drain_timeout)
     name = f"{cell.site.name}.acme"
     has_begun = asyncio.Event()
@@ -80,7 +80,7 @@ async def test_a_stop_leaves_a_backlog_to_the_next_run(cell, caplog):
 
     form = FORMS[cell.form]
     has_backlog = asyncio.Event()
-    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG), store=form.app_store, watchdog=None)
+    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG_SECONDS), store=form.app_store, watchdog=None)
 
     @app.subscriber(cell.site.name, on_dead_letter=refund)
     async def ship(order: int) -> None:
@@ -115,7 +115,7 @@ async def test_a_letter_that_ends_during_a_stop_is_no_backlog(cell, caplog):
         refunds.append(order)
 
     form = FORMS[cell.form]
-    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG), store=form.app_store, watchdog=None)
+    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG_SECONDS), store=form.app_store, watchdog=None)
 
     @app.subscriber(cell.site.name, on_dead_letter=refund)
     async def ship(order: int) -> None:
@@ -127,9 +127,9 @@ async def test_a_letter_that_ends_during_a_stop_is_no_backlog(cell, caplog):
     async with app.running():
         shipping, refunding = pumps_of(app)
         await app.publish(cell.site.name, 1)
-        await eventually(lambda: refunding.worker_pool.at_work)
+        await eventually(lambda: refunding.worker_pool.running_messages)
         await app.publish(cell.site.name, 2)
-        await eventually(lambda: shipping.worker_pool.at_work)
+        await eventually(lambda: shipping.worker_pool.running_messages)
     assert refunds == [1, 2]
     assert REMAIN not in caplog.text
 

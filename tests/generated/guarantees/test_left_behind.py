@@ -77,9 +77,9 @@ class Shop:
 
 @pytest.fixture
 def shop(cell_name, site, monkeypatch, caplog):
-    monkeypatch.setattr(watching, "REST", 0)
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN", 0.05)
-    monkeypatch.setattr("streamfw.app.left_behind.PAUSES", [0.2] * 3000)
+    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.app.left_behind.SCAN_DELAYS", [0.2] * 3000)
     return Shop(cell_name, site, monkeypatch, caplog)
 
 
@@ -178,7 +178,7 @@ async def test_a_live_service_whose_claims_are_locks_is_no_alarm(shop, monkeypat
         begun.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN", 0)
+    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
     async with shop.app("billing", handler=bill).running() as billing:
         await billing.publish_many(shop.name, [1, 2])
         await begun.wait()

@@ -3,13 +3,13 @@
 from typing import Annotated, Any
 
 from streamfw import App, DeadLetter, Header, Message, Reject, Router, UnitConnection
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.unit_of_work import after_commit
 from tests.generated.combinations.ledger import Item
 from tests.helpers import eventually
 
 from .cell import CELLS, cells, refusal
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 from .shop import AT_ONCE
 
 PUBLISHED = [name for name in CELLS if not name.startswith("postgres_wal")]
@@ -36,7 +36,7 @@ class Billing:
         router = Router()
         options = {"attempts": 2, "transactional": True, "on_dead_letter": self.refund if hook else None, **options}
         router.subscriber(
-            form.source(cell.site, group, LONG),
+            form.source(cell.site, group, LONG_SECONDS),
             ordered_by="key" if cell.ordered else None,
             backoff=AT_ONCE,
             dead_letter=f"{cell.name_of_source}.dead",
@@ -131,7 +131,7 @@ async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
 
 @cells(f"{EACH_BROKER} rabbit_classic-none postgres_rowlock-none postgres_wal-none shared_log-key rabbit_stream-none")
 async def test_a_timeout_behind_the_commit_brings_no_refund(cell, monkeypatch):
-    transact = InTransaction._transact
+    transact = TransactionLayer._run_in_transaction
 
     async def lose_the_answer(self, run, given):
         result = await transact(self, run, given)
@@ -139,7 +139,7 @@ async def test_a_timeout_behind_the_commit_brings_no_refund(cell, monkeypatch):
             raise TimeoutError("no such card")
         return result
 
-    monkeypatch.setattr(InTransaction, "_transact", lose_the_answer)
+    monkeypatch.setattr(TransactionLayer, "_run_in_transaction", lose_the_answer)
     billing = Billing(cell)
     async with billing.app(attempts=1).running() as app:
         committed, failed = await cell.publish(cell.item("a", "pass"), cell.item("a"))

@@ -5,7 +5,7 @@ import pytest
 
 from streamfw import Ack, Batch, DeadLetter, Drop, PartialFailure
 from streamfw.message import ERROR, ERROR_TYPE
-from streamfw.testing.conformance._service import PAUSE
+from streamfw.testing.conformance._service import RETRY_DELAY_SECONDS
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually, pumps_of
 
@@ -32,7 +32,7 @@ async def test_outcomes(cell):
     await cell.until_state("idle")
     assert [cell.attempts(item) for item in items] == [[1], [1], [1], [1, 2], [1, 2], [1, 1, 1, 2]]
     first, second = cell.begins(retried[1])
-    assert second.time - first.time > 0.99 * PAUSE
+    assert second.time - first.time > 0.99 * RETRY_DELAY_SECONDS
     letters = await cell.letters()
     assert letters.keys() == {rejected, hopeless}
     assert "on purpose" in letters[rejected].headers[ERROR]

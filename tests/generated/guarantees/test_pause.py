@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw.app import pausing
-from tests.generated.combinations.ledger import MAIN
+from tests.generated.combinations.ledger import MAIN_GROUP
 from tests.unit.kept_broker import runner
 
 from .cell import CELLS, cells, plan_of
@@ -24,7 +24,7 @@ def command(cell, monkeypatch):
     """Run a command for the app of the main group."""
     module = SimpleNamespace()
     monkeypatch.setitem(sys.modules, "paused_shop", module)
-    monkeypatch.setattr(pausing, "EVERY", 0.0)  # only in this process, so the command does not wait
+    monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.0)  # only in this process, so the command does not wait
 
     async def run(*words):
         module.app = Service(plan_of(cell.name, cell.site), None).app
@@ -37,12 +37,12 @@ def command(cell, monkeypatch):
 @cells("sqlite_own-key postgres_lease-key postgres_wal-none mysql_lease-none stored_redis-none", among=_KEPT)
 async def test_a_pause_holds_in_all_processes_until_it_is_resumed(cell, command):
     has_groups = "own" not in cell.form
-    groups = (MAIN, "other") if has_groups else (MAIN,)
+    groups = (MAIN_GROUP, "other") if has_groups else (MAIN_GROUP,)
     first = await cell.start(groups=groups[::-1])  # a member reports the state of its last subscriber
     await cell.until_handled(await cell.publish(*cell.items(3)))
 
     code, said, warned = await command("pause", cell.name_of_source)
-    assert (code, f"for {MAIN}_{cell.site.name} on" in said, "earlier releases" in warned) == (0, True, False)
+    assert (code, f"for {MAIN_GROUP}_{cell.site.name} on" in said, "earlier releases" in warned) == (0, True, False)
     await cell.until_state("paused", "takes no messages")
     items = await cell.publish(*cell.items(6, "later{}"))
     await cell.start()
@@ -52,7 +52,7 @@ async def test_a_pause_holds_in_all_processes_until_it_is_resumed(cell, command)
     await cell.until("the later member is paused", lambda: cell.is_in("paused", "takes no messages"))
     assert not any(map(cell.begins, items))
     shown = json.loads((await command("status", "--json"))[1])
-    assert {one["group"] for one in shown if one["state"] == "paused"} == {f"{MAIN}_{cell.site.name}"}
+    assert {one["group"] for one in shown if one["state"] == "paused"} == {f"{MAIN_GROUP}_{cell.site.name}"}
 
     code, said, _ = await command("resume", cell.name_of_source)
     assert (code, said.startswith("Resumed: ")) == (0, True)

@@ -20,7 +20,7 @@ from tests.services.pgbouncer import pgbouncer
 from tests.store.store_kit import Bare
 
 from .cell import CELLS, cells
-from .forms import FORMS, LONG, TABLES, Site
+from .forms import FORMS, LONG_SECONDS, TABLES, Site
 
 WITH_LOGINS = [name for name in CELLS if re.match(r"(postgres|shared_log|mysql|redis).*-none|\w+_lease-key", name)]
 WITH_LOGINS.remove("sqlite_lease-key")
@@ -167,7 +167,9 @@ def shop(cell_name, server, directory):
     site = Site(f"g{secrets.token_hex(5)}", directory, server.url)
     handled = set()
 
-    @subscriber(FORMS[name].source(site, "main", LONG), group=site.name, ordered_by="key" if order == "key" else None)
+    @subscriber(
+        FORMS[name].source(site, "main", LONG_SECONDS), group=site.name, ordered_by="key" if order == "key" else None
+    )
     async def handle(item: dict) -> None:
         handled.add(int(item.get("after", item)["number"]))
 

@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, Backoff, Message, subscriber
 from streamfw.codec import JsonCodec
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.engine.runtime.fetching import fetcher, stranded
 from streamfw.engine.runtime.state import refusals
 from streamfw.errors import Blocked, BrokerUnavailable, CodecUnavailable
@@ -15,7 +15,7 @@ from streamfw_rabbit import RabbitQueue
 from tests.helpers import eventually, pumps_of
 
 from .cell import cells
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 
 _BROKERS = ["memory", "sqlite_lease", "postgres_lease", "mysql_lease", "redis", "nats", "kafka_plain", "rabbit_quorum"]
 _DATABASES = ["sqlite_lease", "postgres_lease", "postgres_advisory", "mysql_lease"]
@@ -29,7 +29,7 @@ def make(cell_name, site):
         name, _, order = cell_name.partition("-")
         form = FORMS[name]
         marked = subscriber(
-            form.source(site, site.name, LONG), ordered_by=None if order == "none" else order, **options
+            form.source(site, site.name, LONG_SECONDS), ordered_by=None if order == "none" else order, **options
         )
         return App(marked(handler), name=site.name, brokers=form.brokers(site))
 
@@ -43,7 +43,7 @@ def state_of(app):
 @cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
 @pytest.mark.parametrize("pause", [0.05, 600])
 async def test_handlers_that_cannot_publish_are_blocked(make, site, pause, monkeypatch):
-    monkeypatch.setattr(refusals, "LASTS", 0.1)
+    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
     is_full = True
 
     async def ship(order: int) -> None:
@@ -67,10 +67,10 @@ async def test_handlers_that_cannot_publish_are_blocked(make, site, pause, monke
 
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_a_slow_handler_is_healthy_after_an_outage(is_long, monkeypatch):
-    monkeypatch.setattr(refusals, "LASTS", 0.1)
+    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
     if is_long:
         monkeypatch.setattr(refusals, "PUBLISHES_WITHIN", 0.1)
-        monkeypatch.setattr(refusals, "_RETURNS", 0.1)
+        monkeypatch.setattr(refusals, "_REDELIVERY_SECONDS", 0.1)
     errors, states = [Blocked("full") for _ in range(8 if is_long else 1)], []
 
     @subscriber("films", backoff=Backoff(first=0.05, max=0.05))
@@ -89,18 +89,18 @@ async def test_a_slow_handler_is_healthy_after_an_outage(is_long, monkeypatch):
 @pytest.mark.slow
 @cells("nats-none", among=["nats-none", "redis-none"])
 async def test_only_a_database_gets_messages_back(site, cell_name, tmp_path, monkeypatch):
-    monkeypatch.setattr(stranded, "PATIENCE", 0)
-    monkeypatch.setattr(stranded, "REST", 0.1)
-    monkeypatch.setattr(fetcher, "TICK", 0.05)
+    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 0.1)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     form = FORMS[cell_name.partition("-")[0]]
 
     def refuse(self, run):
         raise BrokerUnavailable("too many connections")
 
-    @subscriber(form.source(site, site.name, LONG), transactional=True)
+    @subscriber(form.source(site, site.name, LONG_SECONDS), transactional=True)
     async def ship(order: int) -> None: ...
 
-    monkeypatch.setattr(InTransaction, "_transaction", refuse)
+    monkeypatch.setattr(TransactionLayer, "_new_transaction", refuse)
     brokers = {**form.brokers(site), "db": f"sqlite:///{tmp_path}/store.db"}
     async with App(ship, name=site.name, brokers=brokers, store="db").running() as app:
         await app.publish(site.name, 1)
@@ -110,7 +110,7 @@ async def test_only_a_database_gets_messages_back(site, cell_name, tmp_path, mon
 
 @pytest.mark.rabbit
 async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
-    monkeypatch.setattr(refusals, "LASTS", 0.1)
+    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
 
     @subscriber(RabbitQueue("parcels", type="classic", max_length=1, overflow="reject-publish"))
     async def pack(order: int) -> None: ...
@@ -139,7 +139,7 @@ async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
 @cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
 @pytest.mark.parametrize("method", ["publish", "publish_many"])
 async def test_only_a_later_publish_to_that_name_restores_health(make, site, method, monkeypatch):
-    monkeypatch.setattr(refusals, "LASTS", 0.1)
+    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
     confirms = asyncio.Event()
 
     async def ship(order: int) -> None:
@@ -184,9 +184,9 @@ class LacksOneSchema(JsonCodec):
 @cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_a_message_without_its_codec_keeps_no_others_out(make, site, transactional, monkeypatch, caplog):
-    monkeypatch.setattr(stranded, "PATIENCE", 0)
-    monkeypatch.setattr(stranded, "REST", 0.1)
-    monkeypatch.setattr(fetcher, "TICK", 0.05)
+    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 0.1)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     handled = []
 
     async def ship(order: int) -> None:
@@ -204,10 +204,10 @@ async def test_a_message_without_its_codec_keeps_no_others_out(make, site, trans
 @cells("sqlite_lease-key postgres_lease-none postgres_lease-key", among=_QUEUES)
 @pytest.mark.parametrize("is_alone", [False, True])
 async def test_a_process_without_transactions_gives_its_messages_back(make, site, cell_name, is_alone, monkeypatch):
-    monkeypatch.setattr(stranded, "PATIENCE", 0.3)
-    monkeypatch.setattr(stranded, "REST", 1.5)
-    monkeypatch.setattr(fetcher, "TICK", 0.1)
-    handled, begin = [], InTransaction._transaction
+    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 1.5)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.1)
+    handled, begin = [], TransactionLayer._new_transaction
 
     def refuse(self, run):
         if ".ill" in self._where or self._where.startswith("ill"):
@@ -220,7 +220,7 @@ async def test_a_process_without_transactions_gives_its_messages_back(make, site
     async def well(order: int, message: Message) -> None:
         handled.append((order, message.attempt))
 
-    monkeypatch.setattr(InTransaction, "_transaction", refuse)
+    monkeypatch.setattr(TransactionLayer, "_new_transaction", refuse)
     async with AsyncExitStack() as stack:
         app = await stack.enter_async_context(make(ill, transactional=True, workers=4).running())
         for order in range(40):
@@ -230,12 +230,12 @@ async def test_a_process_without_transactions_gives_its_messages_back(make, site
         assert "too many connections" in state_of(app).reason
         if is_alone:
             await eventually(lambda: pump.in_flight == 1)
-            monkeypatch.setattr(InTransaction, "_transaction", begin)
+            monkeypatch.setattr(TransactionLayer, "_new_transaction", begin)
         else:
             await stack.enter_async_context(make(well, transactional=True).running())
         await eventually(lambda: len(handled) == 40)
         if is_alone:
-            await eventually(lambda: app.health().ok and not pump.room.is_probing)
+            await eventually(lambda: app.health().ok and not pump.budget.is_probing)
     assert sorted(handled) == [(order, 1) for order in range(40)]
     if cell_name.endswith("key"):
         assert sorted(handled, key=lambda one: one[0] % 8) == sorted(handled, key=lambda one: (one[0] % 8, one))
@@ -244,9 +244,9 @@ async def test_a_process_without_transactions_gives_its_messages_back(make, site
 @pytest.mark.slow
 @cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
 async def test_a_process_without_its_codec_gives_its_messages_back(make, site, monkeypatch):
-    monkeypatch.setattr(stranded, "PATIENCE", 0)
-    monkeypatch.setattr(stranded, "REST", 600)
-    monkeypatch.setattr(fetcher, "TICK", 0.05)
+    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 600)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     attempts = []
 
     async def ship(order: int, message: Message) -> None:

@@ -15,7 +15,7 @@ from streamfw.contracts import supervisor
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw_sqlite import SqliteBroker
-from tests.generated.combinations.ledger import MAIN, Item
+from tests.generated.combinations.ledger import MAIN_GROUP, Item
 from tests.helpers import PATIENCE, eventually
 
 from .cell import cells
@@ -44,8 +44,8 @@ async def busy_app(cell, on_failure=None):
     begun, gate = asyncio.Event(), asyncio.Event()
 
     @app.subscriber(
-        form.source(site, MAIN, 60),
-        group=f"{MAIN}_{site.name}",
+        form.source(site, MAIN_GROUP, 60),
+        group=f"{MAIN_GROUP}_{site.name}",
         ordered_by="key" if cell.name.endswith("-key") else None,
         middleware=[Inbox(mode="claim", lease=3)],
         limit=Limit(100),
@@ -71,7 +71,7 @@ async def busy_app(cell, on_failure=None):
 def is_background(task):
     """Return whether our code runs the task. The errors in a worker are those of its handler."""
     frame = getattr(task.get_coro(), "cr_frame", None)
-    return frame is not None and frame.f_globals["__name__"].startswith("streamfw") and not hasattr(task, "slot")
+    return frame is not None and frame.f_globals["__name__"].startswith("streamfw") and not hasattr(task, "worker")
 
 
 def name_of(task):
@@ -137,7 +137,7 @@ async def assert_noticed(app, task, caplog):
 @pytest.mark.slow
 @cells(EACH_BROKER)
 async def test_an_unexpected_error_in_each_task_is_logged_shown_and_overcome(cell, caplog, monkeypatch):
-    monkeypatch.setattr(supervisor, "RECOVERED", 0.5)
+    monkeypatch.setattr(supervisor, "RECOVERY_SECONDS", 0.5)
     caplog.set_level(logging.WARNING)
     tried = set()
     has_failed = True

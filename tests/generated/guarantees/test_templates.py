@@ -13,12 +13,12 @@ from typer.testing import CliRunner
 
 from streamfw import App, Reject, Router, Template
 from streamfw.cli.commands import make_program
-from streamfw.testing.conformance._sockets import connections
+from streamfw.testing.conformance._sockets import connected_sockets
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 
 from .cell import CELLS, cells, refusal
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 from .shop import AT_ONCE
 
 PLAIN = [
@@ -44,7 +44,7 @@ class Shop:
 
     def new_app(self, *others):
         cell, form = self.cell, FORMS[self.cell.form]
-        brokers, store = form.brokers(cell.site, LONG), form.app_store
+        brokers, store = form.brokers(cell.site, LONG_SECONDS), form.app_store
         if not store and (form.server == "kafka" or refusal(cell.name, "transactions")):
             store = "own"
             brokers[store] = f"sqlite:///{cell.site.directory}/store.db?synchronous=normal&busy_timeout=120"
@@ -197,12 +197,12 @@ async def test_a_subscription_that_has_left_keeps_no_task_connection_or_object(c
 
     async with shop.app.running():
         await visit("first")
-        tasks, sockets = len(asyncio.all_tasks()), len(list(connections()))
+        tasks, sockets = len(asyncio.all_tasks()), len(list(connected_sockets()))
         for number in range(VISITS):
             await visit(f"t{number}")
         # Pools and background tasks begin on demand, so only a growth with each visit is a leak.
         await eventually(lambda: len(asyncio.all_tasks()) < tasks + VISITS)
-        await eventually(lambda: len(list(connections())) < sockets + VISITS)
+        await eventually(lambda: len(list(connected_sockets())) < sockets + VISITS)
         await eventually(is_collected)
 
 

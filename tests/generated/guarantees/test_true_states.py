@@ -20,7 +20,7 @@ from tests.helpers import eventually
 from tests.unit.kept_broker import runner
 
 from .cell import cells
-from .forms import FORMS, LONG
+from .forms import FORMS, LONG_SECONDS
 
 _LISTING = ["sqlite_lease", "postgres_lease", "postgres_rowlock", "mysql_lease", "redis", "nats", "kafka_plain"]
 _QUEUES = ["sqlite_lease", "postgres_lease", "mysql_lease", "redis", "nats", "kafka_plain", "rabbit_quorum"]
@@ -50,7 +50,7 @@ class Shop:
             if handler is not None:
                 await handler(order)
 
-        source = source or self.form.source(self.site, self.name, LONG)
+        source = source or self.form.source(self.site, self.name, LONG_SECONDS)
         marked = subscriber(source, ordered_by=self._order, **options)(ship)
         brokers = self.form.brokers(self.site)
         return App(marked, name=self.name, brokers=brokers, store=self.form.app_store, drain_timeout=drain_timeout)
@@ -79,8 +79,8 @@ def kafka(own_kafka):
 
 @pytest.fixture
 def shop(cell_name, site, monkeypatch):
-    monkeypatch.setattr(watching, "REST", 0)
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN", 0)
+    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
     return Shop(cell_name, site, monkeypatch)
 
 
@@ -220,9 +220,9 @@ async def test_a_queue_without_a_worker_is_neither_idle_nor_working(shop):
 
 @cells("sqlite_lease-none", among=[f"{form}-none" for form in _PAUSING])
 async def test_a_paused_group_ends_its_handlers_and_shows_its_backlog(shop, monkeypatch):
-    monkeypatch.setattr(pausing, "EVERY", 0.02)
-    monkeypatch.setattr(backlogs, "EVERY", 0.02)
-    monkeypatch.setattr(backlogs, "_REST", 0)
+    monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(backlogs, "MIN_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(backlogs, "_COOLDOWN_FACTOR", 0)
     begun, go_on = [], asyncio.Event()
 
     async def slow(order):
@@ -258,7 +258,7 @@ async def test_a_paused_group_ends_its_handlers_and_shows_its_backlog(shop, monk
 
 @cells("sqlite_lease-none", among=_RELEASING)
 async def test_a_pause_frees_the_fetched_messages_beside_a_long_handler(shop, monkeypatch):
-    monkeypatch.setattr(pausing, "EVERY", 0.02)
+    monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
     begun, go_on = [], asyncio.Event()
 
     async def slow(order):

@@ -7,14 +7,14 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from streamfw import App, DeadLetter, Limit, Message, Retry
-from streamfw.app.pausing import keeper_of
-from streamfw.app.places import note_declarations
+from streamfw.app.pausing import pause_database_of
+from streamfw.app.places import set_declarations
 from streamfw.brokerkit.pauses import pause_of
-from streamfw.cli.status import _for_json, _queues
+from streamfw.cli.status import _for_json, _read_queue_facts
 from streamfw.dashboard.processes import ThisProcess
 from streamfw.jobs import Finished, Jobs
 from streamfw.observe.depths import Place
-from streamfw.observe.presence import joined
+from streamfw.observe.presence import merge_reports
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.service import BESIDE, broker_beside
 from tests.services._kafka_admin import delete_topics
@@ -90,7 +90,7 @@ class World:
         self.built = built = self._app(workers=8)[0].build()
         (self.subscription,) = [one.subscription for one in built.subscribers if one.subscription.group == self.group]
         self._place = Place(built.brokers["default"], [self.subscription])
-        note_declarations([self._place], self.name, built)
+        set_declarations([self._place], self.name, built)
 
     def _app(self, workers):
         form = self.setup.form
@@ -214,9 +214,9 @@ class World:
         """Return the rows of `streamfw status --app`, by name and group. `with_processes`: as with `--process`."""
         apps = [app for app in (self.worker, self.replica) if with_processes and app is not None]
         reports = [report for app in apps for report in await ThisProcess(app).reports()]
-        processes = joined({"here": reports}, ())
-        found = await _queues(self.connection, place or self._place, True)
-        return {(one.depth.name, one.depth.group): _for_json(one.beside(processes, processes)) for one in found}
+        processes = merge_reports({"here": reports}, ())
+        found = await _read_queue_facts(self.connection, place or self._place, True)
+        return {(one.depth.name, one.depth.group): _for_json(one.diagnose(processes, processes)) for one in found}
 
     async def status_of_next_release(self, subscribes_to):
         """Return the row of the queue for a release whose subscriber has another name, or is gone if that is None."""
@@ -228,13 +228,13 @@ class World:
             app.subscriber(subscribes_to)(renamed)
         built = app.build()
         place = Place(built.brokers["default"], [one.subscription for one in built.subscribers if not one.internal])
-        note_declarations([place], self.group, built)
+        set_declarations([place], self.group, built)
         return (await self.status(place=place)).get((self.subscription.name, self.group))
 
     def pause_arguments(self):
         """Return what `streamfw pause --app` would act on, or None if no broker of the app keeps pauses."""
         brokers = self.built.brokers
-        keeper = keeper_of("default", brokers, self.client.settings.store)
+        keeper = pause_database_of("default", brokers, self.client.settings.store)
         if keeper is None:
             return None
         pause = pause_of(self.subscription, "default", brokers["default"])

@@ -29,7 +29,7 @@ from streamfw.message import (
 from streamfw_kafka import Topic
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import DEAD_SINCE, KafkaDeadLetters
-from streamfw_kafka.admin.group_status import SELECTIVE
+from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.connection import KafkaConnection
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import app_of, broker_of, committed, fill, filled, member, numbers, topic
@@ -305,7 +305,7 @@ async def test_it_stays_if_its_group_is_gone_or_if_it_would_replace_a_record(kaf
     await kafka.create_topic(f"{name}.dead", 1)
     await bury(on, name, b"1", group=group, key="k")
     for each, why in ((other, "does not read .* any more"), (group, "is compacted")):
-        await on.cluster.commit(each, {TopicPartition(name, 0): (0, SELECTIVE)})
+        await on.cluster.commit(each, {TopicPartition(name, 0): (0, SELECTIVE_WORD)})
         with pytest.raises(NotPutBack, match=why):
             await (await on.dead_letters(f"{name}.dead")).requeue()
 
@@ -482,12 +482,12 @@ async def test_withdrawing_a_group_tells_what_waited_for_it(kafka: Kafka, on: Ka
     await on.seek_group(group, other, "earliest")
     await on.seek_group(group, retry, {0: 1})
     assert await on.withdraw(name, group) == 3 + 2
-    assert {tp.topic for tp in await on.cluster.committed(group)} == {other}
+    assert {tp.topic for tp in await on.cluster.committed_offsets(group)} == {other}
     assert await read(kafka, retry) == []
-    assert group in await on.cluster.groups()
+    assert group in await on.cluster.group_names()
     assert await on.withdraw(name, group) == 0
     assert await on.withdraw(other, group) == 4
-    assert group not in await on.cluster.groups()
+    assert group not in await on.cluster.group_names()
     assert await on.withdraw(name, new_name("never")) == 0
     async with member(kafka, name, group) as one:  # it begins anew
         assert len(await one.take(10)) == 10
@@ -502,4 +502,4 @@ async def test_a_group_that_reads_is_not_withdrawn(kafka: Kafka, on: KafkaConnec
             await on.withdraw(name, group)
         assert len(await committed(kafka, name, group)) == 2
         assert await on.withdraw(other, group) == 0  # which nobody of it reads
-        assert [*await on.cluster.committed(group)] == [TopicPartition(name, 0), TopicPartition(name, 1)]
+        assert [*await on.cluster.committed_offsets(group)] == [TopicPartition(name, 0), TopicPartition(name, 1)]

@@ -44,8 +44,8 @@ def see_only(monkeypatch: pytest.MonkeyPatch, cluster: Cluster, topics: list[str
     async def group_names() -> list[str]:
         return groups
 
-    monkeypatch.setattr(cluster, "names", topic_names)
-    monkeypatch.setattr(cluster, "groups", group_names)
+    monkeypatch.setattr(cluster, "topic_names", topic_names)
+    monkeypatch.setattr(cluster, "group_names", group_names)
 
 
 @pytest.mark.parametrize(
@@ -88,4 +88,4 @@ async def test_a_group_keeps_the_ends_of_its_other_topics(kafka: Kafka, monkeypa
         (status,) = await read_status(asked.cluster, [group])
         assert {one.topic: one.lag for one in status.partitions} == {kept: 2, doomed: None}
         with pytest.raises(MissingTopic, match="there is no partition"):
-            await asked.cluster.earliest([TopicPartition(doomed, 0)])
+            await asked.cluster.earliest_offsets([TopicPartition(doomed, 0)])

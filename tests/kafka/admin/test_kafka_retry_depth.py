@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from streamfw_kafka.admin.retry_depth import RetryDepth, RetryPartition, Times
+from streamfw_kafka.admin.retry_depth import RecordTimes, RetryDepth, RetryPartition
 from streamfw_kafka.protocol.finished import finished_word
 
 
@@ -15,8 +15,8 @@ def test_unfinished_messages_behind_the_window_count_as_delayed(is_owned: bool, 
     digits = "10".ljust(1200, "1") + "000"
     partition = RetryPartition(50, f"open=9 read=60 {finished_word(50, digits)}", 1550, is_owned)
     now = time.time()
-    due = [Times(offset, now - 60, now - 3600) for offset in range(51, partition.window_end)]
+    due = [RecordTimes(offset, now - 60, now - 3600) for offset in range(51, partition.window_end)]
     depth = RetryDepth()
-    depth.add(partition, [Times(50, now + 3600, now - 3600), *due])
+    depth.add(partition, [RecordTimes(50, now + 3600, now - 3600), *due])
     assert (depth.waiting, depth.in_work, depth.delayed) == (waiting, in_work, 1 + 500 - 3)
     assert 60 <= depth.oldest <= time.time() - now + 61

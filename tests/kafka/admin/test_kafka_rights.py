@@ -17,10 +17,10 @@ from streamfw import Retry, subscriber
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Removal
 from streamfw.contracts.logs import ONLY_FOR
-from streamfw.discarding.surroundings import Surroundings
+from streamfw.discarding.surroundings import RemovalContext
 from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw_kafka import KafkaBroker, Topic
-from streamfw_kafka.admin.group_status import SELECTIVE
+from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.connection import KafkaConnection
 from streamfw_kafka.protocol.requests import Request
 from tests.commands.cli_kit import commands_on
@@ -77,13 +77,13 @@ class User:
         for name in names:
             for operation in operations.split():
                 rule = KINDS[kind], name, 3, f"User:{self.name}", "*", OPERATIONS[operation], 3
-                answer = await self._root.cluster.nodes.ask(Grant(*rule), "granting")
+                answer = await self._root.cluster.nodes.send_request(Grant(*rule), "granting")
                 assert [code for code, _ in answer.creation_responses] == [0]
                 await eventually(partial(self._is_in_force, rule))
 
     async def _is_in_force(self, rule: tuple[object, ...]) -> bool:
         """The controller confirms a rule before the broker has it."""
-        return bool((await self._root.cluster.nodes.ask(Find(*rule), "finding a rule")).resources)
+        return bool((await self._root.cluster.nodes.send_request(Find(*rule), "finding a rule")).resources)
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[KafkaConnection]:
@@ -134,7 +134,7 @@ async def prices(guarded: Guarded, root: KafkaConnection, user: User, policy: st
     await kafka.create_topic(f"{name}.dead", 1)
     for key, price in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
         await fill(kafka, name, [price], key=key)
-    await root.cluster.commit(ours, {TopicPartition(name, 0): (1, SELECTIVE)})
+    await root.cluster.commit(ours, {TopicPartition(name, 0): (1, SELECTIVE_WORD)})
     await root.cluster.commit(theirs, {TopicPartition(name, 0): (1, "")})
     await bury(root, name, b"1", group=ours, key="a")
     await bury(root, name, b"2", group=ours, key="b", first=1)
@@ -205,12 +205,12 @@ async def test_status_shows_what_it_can_and_warns(guarded: Guarded, root, user: 
             assert found == {(name, ours): (2, False), (f"{name}.dead", ""): (2, False), (described, ""): (1, True)}
             assert caplog.text.count("access rules may hide groups") == 1
             assert (await on.details())[0].problems
-            assert await Surroundings(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is None
+            assert await RemovalContext(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is None
         await user.may("Describe", "cluster", "kafka-cluster")  # lists all groups, but shows no offsets
     await user.may("Describe", "group", "*")
     caplog.clear()
     async with user.connected() as on:
-        assert await Surroundings(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is True
+        assert await RemovalContext(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is True
         assert await on.sees_all_groups()
     assert "may hide" not in caplog.text
 
@@ -256,7 +256,7 @@ async def test_forgetting_one_topic_keeps_the_positions_in_hidden_ones(guarded: 
     await user.may("Describe", "topic", f"{name}.{ours}.retry")
     async with user.connected() as on:
         assert await on.withdraw(name, ours) == 2
-    assert await root.cluster.committed(ours) == {secret: 0}
+    assert await root.cluster.committed_offsets(ours) == {secret: 0}
 
 
 async def test_a_subscriber_needs_only_the_rights_of_the_manual(guarded: Guarded, root, user: User, caplog) -> None:

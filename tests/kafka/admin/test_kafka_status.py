@@ -16,7 +16,7 @@ from streamfw.broker import Settlement
 from streamfw.observe.prometheus import collector
 from streamfw.outcome import ACK
 from streamfw_kafka import Topic
-from streamfw_kafka.admin.group_status import Facts, read_facts
+from streamfw_kafka.admin.group_status import CommitFacts, parse_commit_facts
 from streamfw_kafka.consume.source import KafkaSource
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import app_of, broker_of, fill, filled, member, numbers, offsets, source_of, topic
@@ -27,11 +27,11 @@ from tests.services.kafka import Kafka
 @pytest.mark.parametrize(
     ("text", "facts"),
     [
-        ("open=3 read=5100 since=1764496800", Facts(3, 5100, 1764496800)),
-        ("since=1 open=0 read=7 more=things", Facts(0, 7, 1)),
-        ("open=1", Facts(1)),
-        ("open=1 read=7 due=9 since=1", Facts(1, 7, 1, 9)),
-        ("open=2 read=x since=", Facts(2)),
+        ("open=3 read=5100 since=1764496800", CommitFacts(3, 5100, 1764496800)),
+        ("since=1 open=0 read=7 more=things", CommitFacts(0, 7, 1)),
+        ("open=1", CommitFacts(1)),
+        ("open=1 read=7 due=9 since=1", CommitFacts(1, 7, 1, 9)),
+        ("open=2 read=x since=", CommitFacts(2)),
         ("", None),
         ("read=7", None),
         ("open=-1", None),
@@ -40,8 +40,8 @@ from tests.services.kafka import Kafka
         ("\0open sesame=1\xff=", None),
     ],
 )
-def test_foreign_texts_beside_offsets_mean_nothing(text: str, facts: Facts | None) -> None:
-    assert read_facts(text) == facts
+def test_foreign_texts_beside_offsets_mean_nothing(text: str, facts: CommitFacts | None) -> None:
+    assert parse_commit_facts(text) == facts
 
 
 async def test_the_partitions_of_a_source(kafka: Kafka) -> None:
@@ -67,19 +67,19 @@ async def test_the_partitions_of_a_source(kafka: Kafka) -> None:
 
 async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """The offset stands, and others see all the same how much has gathered behind it; an idle group tells nothing."""
-    monkeypatch.setattr("streamfw_kafka.consume.commits.TELL", 0.2)
+    monkeypatch.setattr("streamfw_kafka.consume.commits.FACTS_INTERVAL_SECONDS", 0.2)
     name, group_name = await filled(kafka, 3, 1), new_name("group")
     tp = TopicPartition(name, 0)
     async with desk(kafka.url) as asked, member(kafka, name, group_name) as one:
         source: Any = one.source
 
-        async def told() -> tuple[int, Facts | None] | None:
+        async def told() -> tuple[int, CommitFacts | None] | None:
             found = (await asked.cluster.committed_with_text(group_name, [tp])).get(tp)
-            return None if found is None else (found[0], read_facts(found[1]))
+            return None if found is None else (found[0], parse_commit_facts(found[1]))
 
         async def tells(offset: int, count: int, read: int) -> bool:
             match await told():
-                case (at, Facts(open=found, read_to=to)):
+                case (at, CommitFacts(open=found, read_to=to)):
                     return (at, found, to) == (offset, count, read)
             return False
 
@@ -94,10 +94,10 @@ async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monk
         assert (await told())[1].since == since  # type: ignore[index, union-attr]
         await source.settle([Settlement(each, ACK) for each in [taken[0], *more]])
         await eventually(lambda: tells(8, 0, 8))
-        assert (await told()) == (8, Facts(0, 8))
-        commits, looked = source.group.committer.commits, source.watch.clock + 1.0
-        await eventually(lambda: source.watch.clock > looked)
-        assert source.group.committer.commits == commits
+        assert (await told()) == (8, CommitFacts(0, 8))
+        commits, looked = source.group.committer.accepted_count, source.monitor.clock + 1.0
+        await eventually(lambda: source.monitor.clock > looked)
+        assert source.group.committer.accepted_count == commits
 
 
 async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
@@ -130,7 +130,7 @@ async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
     async with broker_of(kafka).connect() as opened:  # and when it does not run
         connection = opened
         (found,) = await connection.status([group_name])
-        assert [part.due is not None for part in found.partitions] == [False, True]
+        assert [part.due_times is not None for part in found.partitions] == [False, True]
 
 
 async def test_the_groups_of_a_topic(kafka: Kafka) -> None:
@@ -199,7 +199,7 @@ async def test_the_gauges_of_an_app(kafka: Kafka) -> None:
         return {metric.name.removeprefix(begin): metric.value for metric in found}
 
     async with app.running():
-        await eventually(lambda: source_of(app).group.gate)
+        await eventually(lambda: source_of(app).group.is_assigned)
         await fill(kafka, name, numbers(range(3, 10)), partition=0)
         await fill(kafka, name, numbers(range(10, 15)), partition=1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 11)  # both partitions were read

@@ -83,7 +83,7 @@ async def test_status_of_all_groups_also_of_others(kafka: Kafka, run: Run) -> No
             await consumer.commit({TopicPartition(name, 0): OffsetAndMetadata(1, "open sesame=1 read=x")})
         finally:
             await consumer.stop()
-        assert await asked.cluster.committed(group) == {TopicPartition(name, 0): 1}
+        assert await asked.cluster.committed_offsets(group) == {TopicPartition(name, 0): 1}
     code, out, _ = await asyncio.to_thread(run, "kafka", "status")
     assert code == 0
     assert f"{group}: Empty, 0 members" in out
@@ -239,7 +239,7 @@ async def test_forget_one_topic_of_a_group(kafka: Kafka, run: Run) -> None:
         assert code == 1 and f"has read nothing of '{name}s'; did you mean '{name}'?" in error
         code, out, _ = await asyncio.to_thread(run, *command, name)
         assert code == 0 and other not in out and out.endswith("it had not done 4 messages.\n")
-        assert {tp.topic for tp in await asked.cluster.committed(group)} == {other}
+        assert {tp.topic for tp in await asked.cluster.committed_offsets(group)} == {other}
 
 
 async def test_forget_takes_what_waits_in_retry_topics_along(kafka: Kafka, run: Run) -> None:

@@ -71,7 +71,7 @@ async def test_silent_nodes_do_not_keep_a_request_from_the_servers_of_the_url(ka
     name = await filled(kafka, 1, 1)
     advertise(*[await new_proxy(silent=True) for _ in range(3)])
     async with desk(kafka.url, **NEVER) as opened, asyncio.TaskGroup() as tasks:
-        await opened.cluster.nodes.learn()
+        await opened.cluster.nodes.discover()
         advertise(await new_proxy())
         asking = tasks.create_task(opened.cluster.partitions(name))
         await eventually(asking.done)

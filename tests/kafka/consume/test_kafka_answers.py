@@ -11,7 +11,7 @@ from streamfw import subscriber
 from streamfw_kafka import Topic
 from streamfw_kafka.protocol.clients import use_links
 from streamfw_kafka.protocol.committed_offsets import StableOffsetFetchRequest
-from streamfw_kafka.protocol.epochs import lost_from
+from streamfw_kafka.protocol.epochs import first_lost_offsets
 from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
 from streamfw_kafka.protocol.link import Link
 from tests.helpers import eventually
@@ -121,10 +121,10 @@ async def test_the_error_of_a_new_leader_is_neither_an_offset_nor_a_whole_log(ka
     async with desk(kafka.url) as opened:
         spoil(OFFSET_FOR_LEADER_EPOCH, of_partitions(code, lambda _: 0))
         with pytest.raises(KafkaError):
-            await lost_from(lambda request: opened.cluster.nodes.ask(request, "asking"), {tp: (0, 5)})
+            await first_lost_offsets(lambda request: opened.cluster.nodes.send_request(request, "asking"), {tp: (0, 5)})
 
         spoil(LIST_OFFSETS, of_partitions(code, lambda _: 1))
-        assert await opened.cluster.latest([tp]) == {tp: 5}
+        assert await opened.cluster.latest_offsets([tp]) == {tp: 5}
 
 
 async def test_idle_transactions_do_not_list_all_topics(kafka, monkeypatch):

@@ -18,7 +18,7 @@ from streamfw_kafka import Topic
 from streamfw_kafka.consume import recovery
 from streamfw_kafka.consume.partition import OwnedPartition
 from streamfw_kafka.protocol import attempts as stored
-from streamfw_kafka.protocol.attempts import AttemptNotes, State
+from streamfw_kafka.protocol.attempts import AttemptNotes, AttemptState
 from streamfw_kafka.protocol.finished import finished_in
 from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import (
@@ -153,7 +153,7 @@ async def test_waiting_retries_are_listed_with_their_errors(kafka, retry_topic):
         (name, b"0", 2, 0),
         (name, b"2", 2, 0),
     ]
-    assert "no 0" in found[0].error and "no 2" in found[1].error and found[0].due > time.time() + 400
+    assert "no 0" in found[0].error and "no 2" in found[1].error and found[0].retry_at > time.time() + 400
 
 
 async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
@@ -161,7 +161,7 @@ async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
     await fill(kafka, name, numbers(range(10_500)), key=b"waits")
     await fill(kafka, name, numbers([-1]), key=b"free")
     notes = AttemptNotes("", 0, "another")
-    notes.note(0, 2, State.WAITING, 600)
+    notes.record_attempt(0, 2, AttemptState.WAITING, 600)
     async with AIOKafkaConsumer(bootstrap_servers=kafka.bootstrap, group_id=name, enable_auto_commit=False) as dead:
         dead.assign([tp := TopicPartition(name, 0)])
         await dead.commit({tp: (0, notes.words(0))})
@@ -174,7 +174,7 @@ async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
         await eventually(lambda: seen)
     assert seen == [-1]
     notes = AttemptNotes(await text_of(kafka, name), 0, "next")
-    assert notes.by_offset[0][:2] == (1, 0) and notes.pause_left(0) > 400
+    assert notes.by_offset[0][:2] == (1, 0) and notes.delay_left(0) > 400
 
 
 @pytest.mark.parametrize("window", [None, 300])
@@ -199,8 +199,8 @@ async def test_a_waiting_key_is_passed_or_named(kafka, window):
 
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch, ordered_by):
-    monkeypatch.setattr(recovery, "STEPS", 20)
-    monkeypatch.setattr(recovery, "STEPS_EACH", 20)
+    monkeypatch.setattr(recovery, "MAX_CAREFUL_COMMITS", 20)
+    monkeypatch.setattr(recovery, "CAREFUL_COMMITS_PER_PARTITION", 20)
     name, seen = await filled(kafka, 3, 1), []
     await fill(kafka, name, numbers(range(3, 2000)), key=b"k")
     async with AIOKafkaConsumer(bootstrap_servers=kafka.bootstrap, group_id=name, enable_auto_commit=False) as dead:
@@ -216,7 +216,7 @@ async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch,
     app = app_of(kafka, handle, name=name, commit_every=30)
     async with app.running():
         await eventually(lambda: len(seen) == 2000)
-        assert 3 < source_of(app).group.committer.commits < 50
+        assert 3 < source_of(app).group.committer.accepted_count < 50
     assert seen == list(range(2000))
 
 
@@ -257,14 +257,14 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
 )
 def test_other_texts_tell_of_no_crash(text):
     notes = AttemptNotes(text, 5, "me")
-    assert not notes.careful and not notes.by_offset
+    assert not notes.is_careful and not notes.by_offset
 
 
 @pytest.mark.parametrize(("count", "jitter", "late"), [(1, 0, 0.2), (10_000, 0, 0.2), (1000, 300, 76)])
 def test_many_pauses_fit_and_none_ends_early(count, jitter, late):
     rng, notes = random.Random(1), AttemptNotes("", 0, "")
     for offset in range(count):
-        notes.note(offset, 2, State.WAITING, 600 - jitter * rng.random())
+        notes.record_attempt(offset, 2, AttemptState.WAITING, 600 - jitter * rng.random())
     later = notes
     for _ in range(3):
         later = AttemptNotes(later.words(0), 0, "")
@@ -281,34 +281,34 @@ def test_a_commit_has_room_for_as_many_retries_as_the_manual_says(gap, attempts,
     rng, notes, offset = random.Random(1), AttemptNotes("", 0, ""), 0
     for _ in range(2000):
         offset += rng.randint(1, gap)
-        notes.note(offset, rng.randint(2, attempts), State.WAITING, rng.uniform(shortest, 300))
+        notes.record_attempt(offset, rng.randint(2, attempts), AttemptState.WAITING, rng.uniform(shortest, 300))
     assert fewest < len(AttemptNotes(notes.words(0), 0, "").by_offset) < most
 
 
 def test_a_clock_that_is_behind_waits_no_longer_than_the_pause(clock):
     notes = AttemptNotes("", 0, "")
-    notes.note(0, 2, State.WAITING, 600)
+    notes.record_attempt(0, 2, AttemptState.WAITING, 600)
     clock.ahead = -86_400
-    assert 500 < AttemptNotes(notes.words(0), 0, "").pause_left(0) < 601
+    assert 500 < AttemptNotes(notes.words(0), 0, "").delay_left(0) < 601
 
 
 @pytest.mark.parametrize("word", ["", "pause=", "pause=1:AAAA", "pause=x:eJyLNjMwMIwFAAVFAYA=", f"pause={'9' * 5000}:"])
 def test_counts_are_read_without_a_valid_pause(word):
     notes = AttemptNotes(f"v=2 at=0 tried=eJyLjjbQMdQx0DGIjQUAEDgCtg== {word}", 0, "me")
-    assert notes.by_offset[0].used == 1 and not notes.pause_left(0)
+    assert notes.by_offset[0].used == 1 and not notes.delay_left(0)
 
 
 def test_the_text_fits_and_keeps_the_running_message():
     rng, start = random.Random(1), 10**15
     part = OwnedPartition(TopicPartition("t", 0), start, start, 1, holder="12345678")
-    part.mark.hold(start, 50_000)
+    part.watermark.hold(start, 50_000)
     for offset in range(start + 1, start + 49_999):
         if rng.random() < 0.5:
-            part.mark.resolve(offset)
+            part.watermark.resolve(offset)
         else:
-            part.notes.note(offset, rng.randint(2, 9), State.WAITING, error=rng.randbytes(20).hex())
-    part.notes.note(start + 49_999, 1, State.RUNNING)
-    text = part.facts()
+            part.attempts.record_attempt(offset, rng.randint(2, 9), AttemptState.WAITING, error=rng.randbytes(20).hex())
+    part.attempts.record_attempt(start + 49_999, 1, AttemptState.RUNNING)
+    text = part.commit_text()
     assert len(text) <= 4096 and len(finished_in(text, start)) >= 15_000
     notes = AttemptNotes(text, start, "next")
     assert notes.suspects == {start + 49_999} and len(notes.by_offset) > 400

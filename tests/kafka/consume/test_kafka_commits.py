@@ -13,14 +13,14 @@ from streamfw.broker import Subscription
 from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import BrokerUnavailable, Unavailable
 from streamfw_kafka.consume import pace
-from streamfw_kafka.consume.membership import Membership, Phase
-from streamfw_kafka.consume.partition import OwnedPartition, maker_of
-from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, LongPauseRewriter, Waiting
-from streamfw_kafka.protocol.attempts import State
-from streamfw_kafka.settings import parsed
+from streamfw_kafka.consume.membership import MemberPhase, Membership
+from streamfw_kafka.consume.partition import OwnedPartition, delivery_factory
+from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, LongDelayRewriter, WaitingRetries
+from streamfw_kafka.protocol.attempts import AttemptState
+from streamfw_kafka.settings import parse_settings
 
 TP = TopicPartition("orders", 0)
-SETTINGS = parsed("kafka://127.0.0.1:1")
+SETTINGS = parse_settings("kafka://127.0.0.1:1")
 SUBSCRIPTION = Subscription("orders", "shop")
 
 
@@ -49,24 +49,24 @@ class Owner(Membership):
     """A process that takes over at the committed offset, and reads as `KafkaSource` does."""
 
     def __init__(self, server, name, manual=False):
-        super().__init__(server, SUBSCRIPTION, SETTINGS, first=None, manual=manual)
-        self.part = self.parts[TP] = OwnedPartition(TP, server.offset, server.offset, 1, server.text, name)
-        self.phase, self.generation = Phase.READING, server.generation
+        super().__init__(server, SUBSCRIPTION, SETTINGS, start_offsets=None, is_manual=manual)
+        self.part = self.partitions[TP] = OwnedPartition(TP, server.offset, server.offset, 1, server.text, name)
+        self.phase, self.generation = MemberPhase.READING, server.generation
         self.open = {}
 
     def read(self, count):
         part = self.part
-        if records := [one for one in self.consumer.records if one.offset >= part.mark.end][:count]:
-            deliveries = maker_of(None, False)(part, records)
-            part.hold(deliveries)
+        if records := [one for one in self.consumer.records if one.offset >= part.watermark.end][:count]:
+            deliveries = delivery_factory(None, False)(part, records)
+            part.mark_open(deliveries)
             deliveries = part.without_foreign(part.without_finished(deliveries), "shop")
             part.restore_attempts(deliveries)
             self.open |= {one.offset: one for one in deliveries}
 
     def acknowledge(self, offset):
         del self.open[offset]
-        self.part.notes.forget([offset])
-        assert self.part.mark.resolve(offset)
+        self.part.attempts.forget([offset])
+        assert self.part.watermark.resolve(offset)
 
 
 def left_for_the_next(server, name):
@@ -96,15 +96,15 @@ async def test_the_next_owner_gets_exactly_the_unfinished_messages(seed):
         elif step == "retry" and owner.open:
             offset = draw.choice(list(owner.open))
             unfinished[offset] += 1
-            owner.part.notes.note(offset, unfinished[offset], State.WAITING)
+            owner.part.attempts.record_attempt(offset, unfinished[offset], AttemptState.WAITING)
         elif step == "commit":
             assert await owner.committer.commit()
             assert left_for_the_next(server, "after a crash") == unfinished
         elif step == "leave":
-            await owner.committer.sign_off(1.0)
+            await owner.committer.commit_before_leaving(1.0)
             owners += 1
             owner = Owner(server, f"owner-{owners}")
-            assert not owner.part.notes.careful, "that was no crash"
+            assert not owner.part.attempts.is_careful, "that was no crash"
     owner.read(len(offsets))
     assert await owner.committer.commit()
     assert server.offset == offsets[-1] + 1, "the group has no lag"
@@ -133,13 +133,13 @@ async def test_which_offset_may_be_committed(state, committed):
     server.reading = 5
     match state:
         case "rebalancing":
-            owner.phase = Phase.REBALANCING
+            owner.phase = MemberPhase.REBALANCING
         case "removed from the group":
             server.generation = 2
         case "a transaction is committing":
-            owner.part.bound = True
+            owner.part.is_in_transaction = True
         case "a transaction may have committed more":
-            owner.part.unsure = 6
+            owner.part.offset_in_doubt = 6
         case "another commit is ahead":
             server.offset = owner.part.committed = 7
     await owner.committer.commit()
@@ -151,8 +151,8 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
     due = str(int(time.time() + 3600) * 1000)
     owner = Owner(Server([record(offset, **{ATTEMPT: "3", NOT_BEFORE: due}) for offset in range(4)]), "first")
     owner.read(4)
-    waiting, copies = Waiting("orders"), []
-    assert waiting.take(owner.open.values(), time.time()) == []
+    waiting, copies = WaitingRetries("orders"), []
+    assert waiting.keep_early(owner.open.values(), time.time()) == []
 
     async def publish(messages):
         copies.extend(messages)
@@ -162,23 +162,23 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
 
     settings = SimpleNamespace(open_limit=4, window_limit=100)
     opening = SimpleNamespace(settings=settings, subscription=SUBSCRIPTION, retry_name=TP.topic, publish=publish)
-    owner.rebalances, owner.consumer.buffered = 0, lambda tp: True
-    LongPauseRewriter(waiting, opening).look(owner)
-    await asyncio.gather(owner.committer.writing)
+    owner.rebalance_count, owner.consumer.has_buffered = 0, lambda tp: True
+    LongDelayRewriter(waiting, opening).check(owner)
+    await asyncio.gather(owner.committer.rewrite_task)
     assert [(copy.headers[ATTEMPT], copy.headers[NOT_BEFORE]) for copy in copies] == [("3", due)] * 2
     stay = [0, 1, 2, 3] if failure == "all copies" else [0, 2, 3]
     assert await owner.committer.commit()
     assert list(left_for_the_next(owner.consumer, "next")) == stay
-    assert sorted(one.offset for one in waiting.due(int(due) / 1000)) == stay
+    assert sorted(one.offset for one in waiting.pop_due(int(due) / 1000)) == stay
 
 
 @pytest.mark.parametrize(("manual", "expected"), [(True, 2), (False, 1)])
 async def test_the_offset_of_a_fixed_partition_is_committed_again_before_it_expires(manual, expected):
     owner = Owner(Server([]), "first", manual)
     assert await owner.committer.commit() and await owner.committer.commit()
-    owner.part.told_at -= 30
+    owner.part.committed_at -= 30
     assert await owner.committer.commit()
-    assert owner.committer.commits == expected
+    assert owner.committer.accepted_count == expected
 
 
 @pytest.mark.parametrize(("limit", "least"), [(4096, 15_000), (1024, 2000)])
@@ -190,16 +190,16 @@ async def test_the_text_adapts_to_the_limit_of_the_server(limit, least):
             await super().commit_once(offsets, seconds, facts)
 
     owner, draw = Owner(Small([]), "first"), random.Random(1)
-    owner.part.mark.hold(0, 40_000)
+    owner.part.watermark.hold(0, 40_000)
     for offset in range(1, 39_999):
         if draw.random() < 0.5:
-            owner.part.mark.resolve(offset)
+            owner.part.watermark.resolve(offset)
         elif offset < 3000:
-            owner.part.notes.note(offset, draw.randint(2, 9), State.WAITING)
-    owner.part.notes.note(39_999, 1, State.RUNNING)
+            owner.part.attempts.record_attempt(offset, draw.randint(2, 9), AttemptState.WAITING)
+    owner.part.attempts.record_attempt(39_999, 1, AttemptState.RUNNING)
     assert await owner.committer.commit()
     after_crash = Owner(owner.consumer, "next").part
-    assert len(after_crash.finished) >= least and after_crash.notes.suspects == {39_999}
+    assert len(after_crash.finished_earlier) >= least and after_crash.attempts.suspects == {39_999}
 
 
 @pytest.mark.parametrize("refusal", [PolicyViolationError, RequestTimedOutError, UnknownError])

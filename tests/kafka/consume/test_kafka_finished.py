@@ -89,7 +89,9 @@ async def test_a_server_that_keeps_little_text_gets_none(
 
     async with app_of(kafka, handle).running() as app:
         await eventually(lambda: len(done) == 9)
-        await eventually(lambda: source_of(app).group.parts[next(iter(source_of(app).group.parts))].committed == 5)
+        await eventually(
+            lambda: source_of(app).group.partitions[next(iter(source_of(app).group.partitions))].committed == 5
+        )
         assert app.health().ok
         await eventually(lambda: len(done) == 10)
     assert await committed(kafka, name) == {0: 10}

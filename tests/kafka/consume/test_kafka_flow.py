@@ -153,7 +153,7 @@ async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
         nonlocal most, handled
         handled += 1
         source, pump = source_of(app), pumps_of(app)[0]
-        held = sum(part.mark.open for part in source.group.parts.values())
+        held = sum(part.watermark.open for part in source.group.partitions.values())
         assert held >= pump.in_flight
         most = max(most, held)
         await asyncio.sleep(0.01)
@@ -204,7 +204,7 @@ async def test_a_backlog_of_one_partition_does_not_starve_others(kafka: Kafka) -
         await fill(kafka, name, numbers(range(20)), partition=partition)
     async with member(kafka, name, new_name("group")) as one:
         source: Any = one.source
-        await eventually(lambda: sum(source.group.consumer.buffered(tp) for tp in source.group.parts) == 4)
+        await eventually(lambda: sum(source.group.consumer.has_buffered(tp) for tp in source.group.partitions) == 4)
         first: list[int] = []
         for _ in range(8):
             chunk = await one.take(100)
@@ -274,7 +274,7 @@ async def test_10_000_messages_cost_few_fetches_and_commits(kafka: Kafka, monkey
 
     async with app_of(kafka, handle, commit_every=60.0, commit_after=2500).running() as app:
         await eventually(lambda: seen == 10_000 and pumps_of(app)[0].counters.settled == 10_000)
-        await eventually(lambda: source_of(app).group.committer.resolved < 2500)
+        await eventually(lambda: source_of(app).group.committer.settled_count < 2500)
         assert len(calls.commits) <= 1 + 10_000 // 2500 + 1
         busy = calls.fetches
     assert busy <= 10_000 / 100  # mostly of 500; a round of partitions ends with a smaller one

@@ -48,7 +48,7 @@ def group_of(one: Member) -> Membership:
 def parts_of(one: Member) -> set[int]:
     """Its partitions; none while they move."""
     group = group_of(one)
-    return {tp.partition for tp in group.parts} if group.gate else set()
+    return {tp.partition for tp in group.partitions} if group.is_assigned else set()
 
 
 # ------------------------------------------------------------------ sharing
@@ -71,11 +71,13 @@ async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     async with app.running():
         await all_committed(kafka, one)
         await all_committed(kafka, two)
-        assert {tp.topic for tp in source_of(app, 0).group.parts} == {one}
-        assert {tp.topic for tp in source_of(app, 1).group.parts} == {two}
+        assert {tp.topic for tp in source_of(app, 0).group.partitions} == {one}
+        assert {tp.topic for tp in source_of(app, 1).group.partitions} == {two}
         async with member(kafka, one, GROUP) as other:
             await eventually(lambda: len(parts_of(other)) in (1, 2))
-            await eventually(lambda: source_of(app, 1).group.gate and len(source_of(app, 1).group.parts) == 2)
+            await eventually(
+                lambda: source_of(app, 1).group.is_assigned and len(source_of(app, 1).group.partitions) == 2
+            )
         await fill(kafka, one, numbers(range(60, 90)))
         await fill(kafka, two, numbers(range(40, 60)))
         await all_committed(kafka, one)
@@ -128,11 +130,11 @@ async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) 
         await began.wait()
         joining = broker_of(kafka, session_timeout=300.0, rebalance_timeout=200.0, connect_timeout=3.0)
         async with member(kafka, name, group, broker=joining) as two:  # which waits for the handler
-            assert not group_of(two).gate
+            assert not group_of(two).is_assigned
         let_go.set()
-        await eventually(lambda: source_of(app).group.gate and len(source_of(app).group.parts) == 4)
+        await eventually(lambda: source_of(app).group.is_assigned and len(source_of(app).group.partitions) == 4)
         async with desk(kafka.url) as asked:
-            assert len((await asked.cluster.group(group)).members) == 1
+            assert len((await asked.cluster.describe_group(group)).members) == 1
 
 
 async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> None:
@@ -141,7 +143,7 @@ async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> Non
     async with member(kafka, name, group) as one:
         taken = await one.take(20)
         membership = group_of(one)
-        await membership.on_partitions_revoked(set(membership.parts))
+        await membership.on_partitions_revoked(set(membership.partitions))
         await one.acknowledge(taken)
         await one.source.stop()
         ticks = 0
@@ -196,12 +198,12 @@ async def test_a_static_member_that_restarts_moves_no_partition(kafka: Kafka) ->
     async with static(kafka, name, group, "one", session_timeout=60.0) as one, AsyncExitStack() as stack:
         two = await stack.enter_async_context(static(kafka, name, group, "two", session_timeout=60.0))
         await eventually(lambda: [len(parts_of(each)) for each in (one, two)] == [2, 2])
-        before, theirs = group_of(one).rebalances, parts_of(two)
+        before, theirs = group_of(one).rebalance_count, parts_of(two)
         await two.acknowledge(await two.take(20))
         await stack.aclose()
         async with static(kafka, name, group, "two", session_timeout=60.0) as again:
             await eventually(lambda: parts_of(again) == theirs)
-            assert group_of(one).rebalances == before
+            assert group_of(one).rebalance_count == before
             await fill(kafka, name, [b"new"], partition=min(theirs))
             assert offsets(await again.take(1)) == [(min(theirs), 10)]
 

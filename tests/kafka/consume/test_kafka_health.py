@@ -21,7 +21,7 @@ from streamfw import App, subscriber
 from streamfw.broker import Health
 from streamfw.errors import BrokerUnavailable
 from streamfw_kafka import Topic
-from streamfw_kafka.admin.cluster import Cluster, Member
+from streamfw_kafka.admin.cluster import Cluster, MemberDescription
 from streamfw_kafka.consume import monitor as watch
 from streamfw_kafka.consume.source import KafkaSource
 from tests.helpers import eventually, pumps_of
@@ -39,7 +39,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Not for a member that must stay healthy, because a slow server may answer a heartbeat late."""
-    monkeypatch.setattr(watch, "QUIET", 0.5)
+    monkeypatch.setattr(watch, "REPORT_AFTER", 0.5)
 
 
 class Running:
@@ -70,13 +70,15 @@ class Running:
 
     async def handled(self, count: int) -> None:
         """So many are, and committed: a source that is opened again would repeat what is not."""
-        parts = self.source.group.parts
-        await eventually(lambda: len(self.done) == count and all(p.committed == p.mark.end for p in parts.values()))
+        parts = self.source.group.partitions
+        await eventually(
+            lambda: len(self.done) == count and all(p.committed == p.watermark.end for p in parts.values())
+        )
 
     async def stays_healthy(self, seconds: float) -> set[str]:
         """Everything that is said while the watch's clock runs on for so long; all of it must be well."""
-        end, said = self.source.watch.clock + seconds, set()
-        while self.source.watch.clock < end:
+        end, said = self.source.monitor.clock + seconds, set()
+        while self.source.monitor.clock < end:
             assert self.health.ok, self.health
             said.add(self.health.detail)
             await asyncio.sleep(0.005)
@@ -105,7 +107,7 @@ async def running(
     app = app_of(kafka, handle, name=group or new_name("group"), drain_timeout=0.5, **(broker or {}))
     async with app.running():
         found = Running(app, done)
-        await eventually(lambda: found.source.group.gate)
+        await eventually(lambda: found.source.group.is_assigned)
         yield found
 
 
@@ -118,18 +120,18 @@ def warnings_of(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
 
 async def test_an_idle_source_is_healthy_and_asks_nothing(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
-    latest = Cluster.latest
+    latest = Cluster.latest_offsets
 
     async def counted(topics: Cluster, partitions: Any) -> Any:
         asked.append(partitions)
         return await latest(topics, partitions)
 
-    monkeypatch.setattr(watch, "ASK", 3.0)  # the client's own fetches are answered far more often
+    monkeypatch.setattr(watch, "QUERY_INTERVAL", 3.0)  # the client's own fetches are answered far more often
     empty, read = await topic(kafka, 3), await filled(kafka, 20)
     async with running(kafka, empty) as one, running(kafka, read) as two:
         await eventually(lambda: len(two.done) == 20)
         await two.healthy("2 partitions, lag 0")
-        monkeypatch.setattr(Cluster, "latest", counted)
+        monkeypatch.setattr(Cluster, "latest_offsets", counted)
         said = await one.stays_healthy(4.0)
         assert said == {"3 partitions, lag 0"}
         await two.stays_healthy(0.1)
@@ -155,7 +157,7 @@ async def test_a_transaction_at_the_end_is_no_lag(kafka: Kafka, ends: str) -> No
 
 
 async def test_what_waits_for_a_transaction_is_told(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "ASK", 0.5)
+    monkeypatch.setattr(watch, "QUERY_INTERVAL", 0.5)
     name = await filled(kafka, 4, 1)
     async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap, transactional_id=new_name()) as producer:
         await producer.begin_transaction()
@@ -184,12 +186,12 @@ async def test_a_process_that_was_stopped_has_not_waited(kafka: Kafka) -> None:
     async with running(kafka, name) as one:
         await one.handled(4)
         await one.healthy()
-        seen = one.source.watch
+        seen = one.source.monitor
         before = seen.clock
-        seen.look(asyncio.get_running_loop().time() + 3600)  # as after an hour of SIGSTOP
-        assert seen.clock - before < 2.1 * watch.EVERY
+        seen.check(asyncio.get_running_loop().time() + 3600)  # as after an hour of SIGSTOP
+        assert seen.clock - before < 2.1 * watch.CHECK_INTERVAL
         assert one.health.ok and one.source.group.failure is None
-        seen._looked = asyncio.get_running_loop().time()
+        seen._checked_at = asyncio.get_running_loop().time()
         await one.stays_healthy(0.2)
 
 
@@ -197,7 +199,7 @@ async def test_slow_handlers_are_no_stall(kafka: Kafka) -> None:
     """No fetch waits: the subscriber has enough, and reads on when it has room."""
     name, go_on = await filled(kafka, 40, 1), asyncio.Event()
     async with running(kafka, name, handling=lambda _: go_on.wait(), prefetch=5) as one:
-        await eventually(lambda: pumps_of(one.app)[0].in_flight == 5 and one.source.watch.lag() == 40)
+        await eventually(lambda: pumps_of(one.app)[0].in_flight == 5 and one.source.monitor.lag() == 40)
         said = await one.stays_healthy(1.5)
         assert any(text.startswith("1 partition, lag 40; offset 0 of") and "is open for" in text for text in said)
         go_on.set()
@@ -244,16 +246,16 @@ async def test_one_that_stands_at_the_same_offset_again_is_waited_for_longer(kaf
         await eventually(lambda: one.done == [0])
         await never_fetch(one)
         await fill(kafka, name, numbers([1]))
-        seen = one.source.watch
-        seen._stood = dict.fromkeys(one.source.group.parts, (1, 4))  # as if it had been in vain twice
+        seen = one.source.monitor
+        seen._earlier_stalls = dict.fromkeys(one.source.group.partitions, (1, 4))  # as if it had been in vain twice
         await one.unhealthy("nothing is read of ")
-        (since,) = [each.behind for each in seen._seen.values()]
+        (since,) = [each.lagging_since for each in seen._progress.values()]
         assert since is not None
-        while seen.clock < since + 7 * watch.STALL:
+        while seen.clock < since + 7 * watch.STALL_AFTER:
             assert one.reopened == 0
             await asyncio.sleep(0.005)
         await eventually(lambda: one.reopened == 1)
-        assert [*seen._stood.values()] == [(1, 8)]
+        assert [*seen._earlier_stalls.values()] == [(1, 8)]
         await eventually(lambda: one.done == [0, 1])
 
 
@@ -275,10 +277,10 @@ async def test_a_task_of_the_client_that_ended_is_noticed_at_once(kafka: Kafka, 
 
 def shorten(one: Running, **seconds: float) -> None:
     """Times that the server has a say in, for the watch alone."""
-    settings = copy.copy(one.source.watch._settings)
+    settings = copy.copy(one.source.monitor._settings)
     for name, value in seconds.items():
         msgspec.structs.force_setattr(settings, name, value)
-    one.source.watch._settings = settings
+    one.source.monitor._settings = settings
 
 
 def never_join(one: Running) -> None:
@@ -321,9 +323,9 @@ async def test_a_rebalance_longer_than_the_poll_interval_ends_all_the_same(kafka
 
         one.coordinator._do_rejoin_group = late
         one.coordinator.request_rejoin()
-        await eventually(lambda: not one.source.group.gate)
-        await eventually(lambda: one.source.group.gate)
-        assert loop.time() > end and one.source.group.rebalances == 2
+        await eventually(lambda: not one.source.group.is_assigned)
+        await eventually(lambda: one.source.group.is_assigned)
+        assert loop.time() > end and one.source.group.rebalance_count == 2
         await fill(kafka, name, numbers([4]))
         await eventually(lambda: one.done[4:] == [4])
         assert one.reopened == 0
@@ -379,36 +381,36 @@ async def test_heartbeats_that_nobody_sends(kafka: Kafka) -> None:
 async def test_one_without_partitions_knows_who_has_them(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name, group = await filled(kafka, 4, 1), new_name("group")
     async with member(kafka, name, group), running(kafka, name, group=group) as one:
-        await eventually(lambda: not one.source.group.parts)
+        await eventually(lambda: not one.source.group.partitions)
         await one.healthy("no partitions: the group has 2 members, who have all 1 of them")
         await one.stays_healthy(1.2)
         # As if the group had more for us than it gave us.
-        described = Cluster.group
+        described = Cluster.describe_group
 
         async def without(topics: Cluster, name: str) -> Any:
             found = await described(topics, name)
             idle = tuple(msgspec.structs.replace(each, partitions=()) for each in found.members)
-            assert all(isinstance(each, Member) for each in idle)
+            assert all(isinstance(each, MemberDescription) for each in idle)
             return msgspec.structs.replace(found, members=idle)
 
-        monkeypatch.setattr(Cluster, "group", without)
+        monkeypatch.setattr(Cluster, "describe_group", without)
         await one.unhealthy("no partitions, and nobody has 1 of them")
         await eventually(lambda: one.reopened >= 1)
-        monkeypatch.setattr(Cluster, "group", described)
+        monkeypatch.setattr(Cluster, "describe_group", described)
         await one.healthy()
 
 
 @pytest.fixture
 def long_polls(monkeypatch):
     """A `getmany` is still under way when the test sees the rebalance."""
-    monkeypatch.setattr("streamfw_kafka.consume.source.POLL", 100)
-    monkeypatch.setattr("streamfw_kafka.consume.polling.POLL", 100)
+    monkeypatch.setattr("streamfw_kafka.consume.source.POLL_SECONDS", 100)
+    monkeypatch.setattr("streamfw_kafka.consume.polling.POLL_SECONDS", 100)
 
 
 async def hang(source: KafkaSource) -> None:
     """As when records arrive in a rebalance: a `getmany` that is under way looks, and waits for its end."""
     waiters = source.group.consumer._fetcher._fetch_waiters
-    await eventually(lambda: source.group.rebalancing and source._fetching)
+    await eventually(lambda: source.group.is_rebalancing and source._is_fetching)
     for waiter in [one for one in waiters if not one.done()]:  # the client may have woken it already
         waiter.set_result(None)
     await eventually(lambda: not waiters)
@@ -432,7 +434,7 @@ async def test_a_stop_does_not_wait_for_a_rebalance(kafka: Kafka, long_polls) ->
         source = one.source
         assert isinstance(source, KafkaSource)
         fetching = asyncio.create_task(source.fetch(10, 1000))
-        await eventually(lambda: source._fetching)
+        await eventually(lambda: source._is_fetching)
         coordinator, over = source.group.consumer._coordinator, asyncio.Event()
 
         async def never(_: object) -> bool:
@@ -473,8 +475,8 @@ async def test_one_message_that_never_ends_blocks_its_partition_and_is_named(
         (status,) = one.source.partitions()
         assert (status.mark, status.blocking, status.open, status.lag) == (0, 0, 1, 100)
         await eventually(lambda: warnings_of(caplog, "is not read on"))
-        looked = one.source.watch.clock + 1.0
-        await eventually(lambda: one.source.watch.clock > looked)
+        looked = one.source.monitor.clock + 1.0
+        await eventually(lambda: one.source.monitor.clock > looked)
         (told,) = warnings_of(caplog, "is not read on")
         assert f"{name}-0 is not read on. Offset 0 (message the-culprit) has not been settled since " in told
         assert "window_limit=30" in told and "open_limit=10" in told
@@ -489,7 +491,7 @@ async def test_one_message_that_never_ends_blocks_its_partition_and_is_named(
 async def test_a_blocking_that_lasts_is_told_again(
     kafka: Kafka, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "REMIND", 0.5)
+    monkeypatch.setattr(watch, "WARNING_INTERVAL", 0.5)
     name, go_on = await filled(kafka, 20, 1), asyncio.Event()
     async with running(kafka, name, handling=lambda _: go_on.wait(), broker={"open_limit": 3}) as one:
         await eventually(lambda: len(warnings_of(caplog, f"Offset 0 (message {name}-0-0)")) >= 2)
@@ -536,7 +538,7 @@ async def test_commits_that_are_not_accepted(kafka: Kafka) -> None:
 
 async def test_a_question_that_fails(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 4)
-    latest = Cluster.latest
+    latest = Cluster.latest_offsets
 
     async def away(topics: Cluster, partitions: Any) -> Any:
         raise BrokerUnavailable("Kafka: asking for offsets: nobody there")
@@ -544,10 +546,10 @@ async def test_a_question_that_fails(kafka: Kafka, monkeypatch: pytest.MonkeyPat
     async with running(kafka, name) as one:
         await one.handled(4)
         await one.healthy()
-        monkeypatch.setattr(Cluster, "latest", away)
+        monkeypatch.setattr(Cluster, "latest_offsets", away)
         await never_fetch(one)
         await one.unhealthy("the server does not answer: Kafka: asking for offsets: nobody there")
-        monkeypatch.setattr(Cluster, "latest", latest)
+        monkeypatch.setattr(Cluster, "latest_offsets", latest)
         await one.healthy()
         assert one.reopened == 0  # where it ends is known: nothing was missed
 
@@ -567,9 +569,9 @@ async def test_a_topic_that_was_deleted(kafka: Kafka) -> None:
 
 
 async def test_a_server_that_stands_still_and_goes_on(own_kafka: OwnKafka, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "ANSWER", 0.5)
-    monkeypatch.setattr(watch, "ASK", 0.4)
-    monkeypatch.setattr(watch, "QUIET", 1.0)
+    monkeypatch.setattr(watch, "QUERY_TIMEOUT", 0.5)
+    monkeypatch.setattr(watch, "QUERY_INTERVAL", 0.4)
+    monkeypatch.setattr(watch, "REPORT_AFTER", 1.0)
     kafka = own_kafka.facts
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:

@@ -40,12 +40,12 @@ async def test_a_rolling_move_and_back(kafka, other, assignor):
 
     async def more(partitions, chosen):
         nonlocal count
-        await eventually(lambda: len(source_of(app).group.parts) == partitions)
+        await eventually(lambda: len(source_of(app).group.partitions) == partitions)
         for partition in range(4):
             await fill(kafka, name, numbers(range(count, count := count + 5)), partition=partition)
         await all_committed(kafka, name, group)
         async with desk(kafka.url) as it:
-            assert (await it.cluster.group(group)).assignor == chosen
+            assert (await it.cluster.describe_group(group)).assignor == chosen
 
     app = app_of(kafka, handle, name=group)
     async with asyncio.TaskGroup() as tasks:

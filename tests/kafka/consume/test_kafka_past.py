@@ -129,10 +129,10 @@ class Case:
     async def commit_like_java(self):
         _, text = await commit_of(self.kafka, self.log, self.group)
         if text:
-            request = CommitOfJava(self.group, self.log, 5, epochs.Trail(text, 5).epoch)
+            request = CommitOfJava(self.group, self.log, 5, epochs.LastBatch(text, 5).epoch)
             async with desk(self.kafka.url) as asked:
-                coordinator = await asked.cluster.coordinator(self.group, "committing")
-                await asked.cluster.nodes.ask(request, "committing", node=coordinator)
+                coordinator = await asked.cluster.find_coordinator(self.group, "committing")
+                await asked.cluster.nodes.send_request(request, "committing", node=coordinator)
         return not text
 
     async def has_stored_all(self):
@@ -190,7 +190,7 @@ async def test_records_in_the_place_of_lost_ones_are_handled(own_kafka, store, m
         return await send(link, *arguments, **options)
 
     monkeypatch.setattr(Link, "send", send_later)
-    monkeypatch.setattr(epochs, "IDLE", 0.5)
+    monkeypatch.setattr(epochs, "IDLE_CHECK_SECONDS", 0.5)
     reachable.set()
     try:
         for case in (*cases, unharmed):
@@ -232,9 +232,9 @@ async def read_by_all(kafka, store, name, count):
     async with App(of_group, of_shared, brokers={"default": broker_of(kafka), "db": store()}).running():
         await eventually(lambda: min(len(found["group"]), len(found["shared"])) >= count)
     async with desk(kafka.url) as asked:
-        spans = {tp: (0, end) for tp, end in (await asked.cluster.ends(name)).items()}
+        spans = {tp: (0, end) for tp, end in (await asked.cluster.topic_ends(name)).items()}
         async with reading(asked.cluster.nodes, spans) as reader:
-            while records := await reader.some():
+            while records := await reader.next_records():
                 found["commands"] += [int(one.value) for one in records if one.timestamp >= 0]
     return {reader: sorted(values)[:count] for reader, values in found.items()}
 
@@ -257,7 +257,7 @@ async def test_markers_that_the_cleaner_has_emptied_stop_no_reader(kafka, store)
 
         async def is_emptied():
             await fill(kafka, name, [b"3"], key=b"last")  # the cleaner leaves the newest segment alone
-            response = await asked.cluster.nodes.ask(FetchRequest(0, 0, 1, 0, [(name, [(0, 2, 1)])]), "")
+            response = await asked.cluster.nodes.send_request(FetchRequest(0, 0, 1, 0, [(name, [(0, 2, 1)])]), "")
             marker = MemoryRecords(response.topics[0][1][0][-1]).next_batch()
             return marker.is_control_batch and not list(marker)
 
@@ -327,6 +327,6 @@ async def test_the_offsets_of_fixed_partitions_outlive_the_retention(services_di
             await all_committed(kafka, name, "running")
             for _ in range(2):  # the second round is later than every commit that only tells facts
                 await asked.cluster.commit("stopped", {TopicPartition(name, 0): (3, "")})
-                while await asked.cluster.committed("stopped"):  # noqa: ASYNC110 - the server tells nobody
+                while await asked.cluster.committed_offsets("stopped"):  # noqa: ASYNC110 - the server tells nobody
                     await asyncio.sleep(1)
             assert await committed(kafka, name, "running") == {0: 3}

@@ -37,7 +37,7 @@ async def test_a_retry_is_written_again_before_the_retention_ends(
         await eventually(has_moved_twice)
     copies = [dict(record.headers) for record in await read(kafka, retry)]
     async with desk(kafka.url) as asked:
-        end = (await asked.cluster.ends(retry))[TopicPartition(retry, 0)]
+        end = (await asked.cluster.topic_ends(retry))[TopicPartition(retry, 0)]
     assert (await committed(kafka, retry, group))[0] < end
     assert calls == [0]
     assert len({(copy[ATTEMPT], copy[NOT_BEFORE]) for copy in copies}) == 1

@@ -25,7 +25,7 @@ from streamfw.message import (
     TRACEBACK,
 )
 from streamfw_kafka import Topic
-from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, PUBLISHED, Waiting
+from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, PUBLISHED, WaitingRetries
 from streamfw_kafka.protocol.records import MESSAGE_ID
 from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import (
@@ -100,7 +100,10 @@ async def test_what_waits_in_place_is_not_committed_past(kafka: Kafka) -> None:
     async with app_of(kafka, handle).running() as app:
         await eventually(lambda: pumps_of(app)[0].counters.acked == 4)
         await eventually(
-            lambda: source_of(app).group.parts and next(iter(source_of(app).group.parts.values())).low == 1
+            lambda: (
+                source_of(app).group.partitions
+                and next(iter(source_of(app).group.partitions.values())).cached_position == 1
+            )
         )
     assert await committed(kafka, name) == {0: 1}
 
@@ -206,7 +209,7 @@ async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     await fill(kafka, name, numbers(range(5)))
     async with app_of(kafka, handle, fetch_wait=0.01).running() as app:
         await eventually(lambda: len(back) == 5)
-        assert all(part.due == [] for part in source_of(app).group.parts.values())
+        assert all(part.due_times == [] for part in source_of(app).group.partitions.values())
     assert back == [4, 3, 2, 1, 0]
 
 
@@ -306,7 +309,7 @@ async def test_one_long_pause_holds_up_no_short_ones_and_a_restart_repeats_none(
         await all_committed(kafka, name)
     assert sorted(again) == list(range(1, 331))
     async with app_of(kafka, handle, **limits).running() as app:
-        await eventually(lambda: any(part.due for part in source_of(app).group.parts.values()))
+        await eventually(lambda: any(part.due_times for part in source_of(app).group.partitions.values()))
         await fill(kafka, name, numbers([331]))
         await eventually(lambda: again[-1] == 331)
     assert len(again) == 331
@@ -335,14 +338,14 @@ async def test_what_waits_is_bounded_by_bytes(kafka: Kafka, monkeypatch: pytest.
     name, bodies = await topic(kafka, 1), [bytes([number]) * 10_000 for number in range(40)]
     done: list[int] = []
     sizes: list[int] = []
-    take = Waiting.take
+    take = WaitingRetries.keep_early
 
-    def measured(waiting: Waiting, *arguments: Any) -> Any:
+    def measured(waiting: WaitingRetries, *arguments: Any) -> Any:
         due = take(waiting, *arguments)
-        sizes.append(waiting.bytes)
+        sizes.append(waiting.body_bytes)
         return due
 
-    monkeypatch.setattr(Waiting, "take", measured)
+    monkeypatch.setattr(WaitingRetries, "keep_early", measured)
 
     @subscriber(Topic(name, retry_topic=True, retry_after=0.0), max_bytes=50_000, prefetch=2)
     async def handle(message: Message) -> None:
@@ -470,7 +473,7 @@ async def test_a_settlement_that_failed_half_way_is_repeated_without_a_second_re
         monkeypatch.setattr(source._opening, "publish", fail_once)
         assert await one.settle(taken[:2], Retry(3600.0)) == []
         await one.acknowledge(taken[2:])
-        retry = source._opening.retry_name
+        retry = source._opening.retry_topic_name
     assert calls == 2
     assert sorted(record.value for record in await read(kafka, retry)) == [b"0", b"1"]
 

@@ -176,7 +176,7 @@ async def test_what_waits_in_a_retry_topic_stays(kafka: Kafka) -> None:
     await fill(kafka, name, numbers(range(2)))
     async with app_of(kafka, handle).running() as app:
         await all_committed(kafka, name)
-        await eventually(lambda: len(source_of(app)._waiting) == 1)
+        await eventually(lambda: len(source_of(app)._waiting_retries) == 1)
         await seek(app, handle, {0: 1})
         await eventually(lambda: (0, 2) in seen)
         await all_committed(kafka, f"{name}.{GROUP}.retry")
@@ -214,7 +214,7 @@ async def test_it_waits_for_handlers_that_end_in_time(kafka: Kafka) -> None:
     async with app_of(kafka, handle, rebalance_drain=30.0).running() as app:
         await began.wait()
         seeking = asyncio.create_task(app.seek(handle, "latest"))
-        await eventually(lambda: not source_of(app).group.gate)
+        await eventually(lambda: not source_of(app).group.is_assigned)
         let_go.set()
         await seeking
         assert pumps_of(app)[0].counters.lost == 1  # the one that was queued
@@ -268,7 +268,7 @@ async def test_a_process_moves_its_own_partitions_only(kafka: Kafka) -> None:
 
 def parts_of(one: Any) -> set[int]:
     group: Membership = one.source.group
-    return {tp.partition for tp in group.parts} if group.gate else set()
+    return {tp.partition for tp in group.partitions} if group.is_assigned else set()
 
 
 async def test_while_partitions_move_it_is_unavailable_and_nothing_moves(kafka: Kafka) -> None:
@@ -285,14 +285,14 @@ async def test_while_partitions_move_it_is_unavailable_and_nothing_moves(kafka: 
     async with app.running():
         await began.wait()
         joining = asyncio.create_task(enter(member(kafka, name)))
-        await eventually(lambda: source_of(app).group.rebalancing)
+        await eventually(lambda: source_of(app).group.is_rebalancing)
         for to in ("latest", {0: 5}, {7: 0}):
             with pytest.raises(BrokerUnavailable, match="just moving; seek again"):
                 await app.seek(handle, to)
         assert max((await committed(kafka, name)).values(), default=0) == 0
         let_go.set()
         other = await joining
-        await eventually(lambda: source_of(app).group.gate)
+        await eventually(lambda: source_of(app).group.is_assigned)
         await other.__aexit__(None, None, None)
 
 
@@ -316,9 +316,9 @@ async def test_a_rebalance_that_begins_in_a_seek_leaves_all_as_it_was(kafka: Kaf
     async with app.running():
         await began.wait()
         seeking = asyncio.create_task(app.seek(handle, "latest"))
-        await eventually(lambda: not source_of(app).group.gate)
+        await eventually(lambda: not source_of(app).group.is_assigned)
         joining = asyncio.create_task(enter(member(kafka, name)))
-        await eventually(lambda: source_of(app).group.rebalancing)
+        await eventually(lambda: source_of(app).group.is_rebalancing)
         let_go.set()
         with pytest.raises(BrokerUnavailable, match="just moving; seek again"):
             await seeking
@@ -330,7 +330,7 @@ async def test_a_rebalance_that_begins_in_a_seek_leaves_all_as_it_was(kafka: Kaf
 
 async def all_committed_by(app: App, other: Any, end: int) -> None:
     """Whoever has the partition now, it was not moved to its end: what is left comes."""
-    if source_of(app).group.parts:
+    if source_of(app).group.partitions:
         await eventually(lambda: pumps_of(app)[0].counters.acked == end)
 
 
@@ -355,7 +355,7 @@ async def test_a_rebalance_waits_for_a_seek_that_is_being_committed(
         seeking = asyncio.create_task(source.seek("earliest"))
         await sent.wait()
         joining = asyncio.create_task(enter(member(kafka, name, group)))
-        await eventually(lambda: source.group.rebalancing)
+        await eventually(lambda: source.group.is_rebalancing)
         go_on.set()
         await seeking
         other = await joining

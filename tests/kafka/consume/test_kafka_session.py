@@ -53,7 +53,7 @@ async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(ka
         offsets = await read(consumer, *arguments, **options)
         if not slow:
             slow.append(consumer)
-            await eventually(lambda: len(handled) == 3 and source_of(second).group.committer.commits)
+            await eventually(lambda: len(handled) == 3 and source_of(second).group.committer.accepted_count)
         return offsets
 
     def new_app(**options):
@@ -69,7 +69,7 @@ async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(ka
             await eventually(lambda: source_of(first).group.counts.fenced)
 
     monkeypatch.setattr(GroupConsumer, "committed_offsets", read_slowly)
-    monkeypatch.setattr("streamfw_kafka.consume.membership.TAKE_OVER", 600)
+    monkeypatch.setattr("streamfw_kafka.consume.membership.TAKE_OVER_TIMEOUT_SECONDS", 600)
     first, second = new_app(), new_app(session_timeout=60.0)
     async with first.running():
         await replace_the_slow_member()
@@ -115,6 +115,8 @@ async def test_a_transaction_whose_partition_has_moved_frees_its_worker(kafka):
     async with new_app().running() as first:
         await eventually(lambda: len(begun) == 2)
         async with new_app().running():
-            await eventually(lambda: len(begun) >= 3 and not source_of(first)._opening.transactions._ending.tasks)
+            await eventually(
+                lambda: len(begun) >= 3 and not source_of(first)._joiner.transactions._stopping_tasks.tasks
+            )
             gate.set()
-            await eventually(lambda: not first.build().subscribers[0].pump.worker_pool.running)
+            await eventually(lambda: not first.build().subscribers[0].pump.worker_pool.busy_workers)

@@ -43,7 +43,7 @@ async def read_from(kafka: Kafka, name: str, start: Position, count: int) -> lis
 async def test_earliest_is_the_first_that_is_kept(kafka: Kafka) -> None:
     name = await filled(kafka, 10)
     async with desk(kafka.url) as asked:
-        await asked.cluster.delete_records({tp: 2 for tp in await asked.cluster.ends(name) if tp.partition == 0})
+        await asked.cluster.delete_records({tp: 2 for tp in await asked.cluster.topic_ends(name) if tp.partition == 0})
     assert await read_from(kafka, name, "earliest", 8) == [(0, 2), (0, 3), (0, 4), *((1, at) for at in range(5))]
 
 
@@ -79,7 +79,7 @@ async def test_offsets_that_are_not_there_become_the_nearest(kafka: Kafka, caplo
     """Before what is kept: its beginning. Behind the end: the end, and nothing that comes is left out."""
     name = await filled(kafka, 10)
     async with desk(kafka.url) as asked:
-        await asked.cluster.delete_records({tp: 2 for tp in await asked.cluster.ends(name) if tp.partition == 0})
+        await asked.cluster.delete_records({tp: 2 for tp in await asked.cluster.topic_ends(name) if tp.partition == 0})
     async with member(kafka, Topic(name, start={0: 1, 1: 1000}), new_name("group")) as one:
         assert offsets(await one.take(3)) == [(0, 2), (0, 3), (0, 4)]
         await fill(kafka, name, [b"new"], partition=1)
@@ -145,7 +145,7 @@ async def test_reopening_does_not_jump_either(kafka: Kafka) -> None:
     name, group = await filled(kafka, 10), new_name("group")
     async with member(kafka, Topic(name, start="latest"), group, broker=broker_of(kafka, commit_every=60.0)) as one:
         source: Any = one.source
-        await source.group.consumer.end(1.0)
+        await source.group.consumer.leave_and_close(1.0)
         await fill(kafka, name, [b"between"], partition=0)
         await one.reopen()
         assert [d.body for d in await one.take(1)] == [b"between"]
@@ -154,20 +154,20 @@ async def test_reopening_does_not_jump_either(kafka: Kafka) -> None:
 async def test_two_processes_that_join_together_with_latest(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """One has committed where its partitions begin when the other looks where its own do: they are not new."""
     name, group = await filled(kafka, 10), new_name("group")
-    first = GroupJoiner._first
+    first = GroupJoiner._start_offsets
 
     async def after_the_other(opening: GroupJoiner, unknown: Any) -> Any:
         if {tp.partition for tp in unknown} == {1}:
             await eventually(lambda: known(kafka, name, group))
         return await first(opening, unknown)
 
-    monkeypatch.setattr(GroupJoiner, "_first", after_the_other)
+    monkeypatch.setattr(GroupJoiner, "_start_offsets", after_the_other)
     latest = Topic(name, start="latest")
     async with member(kafka, latest, group) as one:
         source: Any = one.source
         source.group.drop_all()  # nothing is committed for partition 1, which moves
         async with member(kafka, latest, group) as two:
-            await eventually(lambda: source.group.gate and len(source.group.parts) == 1)
+            await eventually(lambda: source.group.is_assigned and len(source.group.partitions) == 1)
             await fill(kafka, name, [b"new"], partition=0)
             await fill(kafka, name, [b"new"], partition=1)
             found = [*await one.take(1), *await two.take(1)]

@@ -38,7 +38,7 @@ async def grow(kafka: Kafka, name: str, partitions: int) -> None:
 
 
 def held(*members: Membership) -> list[TopicPartition]:
-    return sorted(tp for one in members if one.gate for tp in one.parts)
+    return sorted(tp for one in members if one.is_assigned for tp in one.partitions)
 
 
 def partitions(name: str, count: int) -> list[TopicPartition]:

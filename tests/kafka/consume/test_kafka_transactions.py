@@ -19,7 +19,7 @@ from streamfw.testing import TestApp
 from streamfw_kafka import KafkaBroker, Offset, Topic, Transaction
 from streamfw_kafka.consume.joining import GroupJoiner
 from streamfw_kafka.consume.source import KafkaSource
-from streamfw_kafka.consume.transactions import Transactions, id_of
+from streamfw_kafka.consume.transactions import TransactionalProducers, transactional_id_of
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from tests.helpers import eventually, pumps_of
 from tests.kafka import kafka_apps
@@ -48,7 +48,7 @@ async def seen(kafka: Kafka, topic: str, *, once_ended: bool = True) -> list[int
 
     async def ended() -> bool:
         async with desk(kafka.url, isolation="read_committed") as stable, desk(kafka.url) as all_there_is:
-            return await stable.cluster.ends(topic) == await all_there_is.cluster.ends(topic)
+            return await stable.cluster.topic_ends(topic) == await all_there_is.cluster.topic_ends(topic)
 
     if once_ended:
         await eventually(ended)
@@ -59,7 +59,7 @@ async def all_committed(app: App, count: int) -> None:
     """The group has committed everything."""
     source: Any = pumps_of(app)[0].source
     assert isinstance(source, KafkaSource)
-    await eventually(lambda: sum(part.committed for part in source.group.parts.values()) >= count)
+    await eventually(lambda: sum(part.committed for part in source.group.partitions.values()) >= count)
 
 
 async def filled(kafka: Kafka, topic: str, count: int) -> None:
@@ -147,7 +147,7 @@ async def test_a_dead_letter_before_a_message_is_not_committed_past(kafka: Kafka
         source: Any = pumps_of(app)[0].source
 
         def committed(partition: int) -> int:
-            part = source.group.parts.get(TopicPartition(orders, partition))
+            part = source.group.partitions.get(TopicPartition(orders, partition))
             return -1 if part is None else int(part.committed)
 
         await eventually(lambda: committed(1) == 2)
@@ -164,7 +164,7 @@ async def test_a_dead_letter_before_a_message_is_not_committed_past(kafka: Kafka
 async def test_a_transaction_commits_no_offset_behind_an_open_message(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_kafka.consume.transactions.EARLIER", 0.0)
+    monkeypatch.setattr("streamfw_kafka.consume.transactions.EARLIER_MESSAGES_TIMEOUT_SECONDS", 0.0)
     orders = await kafka_apps.filled(kafka, 4, partitions=1)
     async with kafka_apps.member(kafka, orders, orders, transactional=True) as one:
         earlier, first, second, _ = await one.take(4)
@@ -194,7 +194,7 @@ async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Ka
     async def handle(order: Order) -> Order:
         handled[order.id] += 1
         if order.id in (50, 101) and handled[order.id] == 1:
-            ours = id_of(orders, TopicPartition(orders, order.id % 2))
+            ours = transactional_id_of(orders, TopicPartition(orders, order.id % 2))
             async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap, transactional_id=ours):
                 pass
         return order
@@ -203,7 +203,7 @@ async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Ka
     async with app.running():
         await eventually(lambda: len(handled) == 200)
         source: Any = pumps_of(app)[0].source
-        await eventually(lambda: sum(part.committed for part in source.group.parts.values()) == 200)
+        await eventually(lambda: sum(part.committed for part in source.group.partitions.values()) == 200)
     assert await seen(kafka, receipts) == list(range(200))
     assert handled[50] > 1  # it was rolled back
     assert handled[101] > 1
@@ -286,7 +286,9 @@ async def test_a_record_without_an_answer_ends_its_transaction_in_time(
 
 def test_groups_and_topics_with_dashes_have_ids_of_their_own() -> None:
     names = ["a", "b", "a-b", "b-c", "a/b", "c"]
-    ids = {id_of(group, TopicPartition(topic, 0)) for group in names for topic in names if "/" not in topic}
+    ids = {
+        transactional_id_of(group, TopicPartition(topic, 0)) for group in names for topic in names if "/" not in topic
+    }
     assert len(ids) == 6 * 5
 
 
@@ -370,15 +372,17 @@ async def test_a_rebalance_right_after_a_commit_takes_up_behind_it(kafka: Kafka)
     async with app.running():
         source: Any = pumps_of(app)[0].source
         group = source.group
-        (tp,) = group.parts
+        (tp,) = group.partitions
         for number in range(20):
-            part = group.parts[tp]
+            part = group.partitions[tp]
             async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap) as producer:
                 await producer.send_and_wait(orders, b'{"id":%d}' % number)
             while part.committed <= number:  # noqa: ASYNC110 - not a moment later
                 await asyncio.sleep(0)
             await group.take_over({tp})
-            assert group.parts[tp] is part, f"it began anew at {group.parts[tp].start}, after {part.committed}"
+            assert group.partitions[tp] is part, (
+                f"it began anew at {group.partitions[tp].start}, after {part.committed}"
+            )
     assert await seen(kafka, receipts) == list(range(20))
 
 
@@ -395,7 +399,7 @@ async def test_what_a_rebalance_starts_while_the_source_closes_is_ended(
     async with app.running():
         source: Any = pumps_of(app)[0].source
         transactions: Any = source._opening.transactions
-        end = GroupConsumer.end
+        end = GroupConsumer.leave_and_close
 
         async def end_in_a_rebalance(consumer: GroupConsumer, seconds: float) -> None:
             await transactions.fence([])
@@ -403,8 +407,8 @@ async def test_what_a_rebalance_starts_while_the_source_closes_is_ended(
             assert len(transactions._producers) == 2
             await end(consumer, seconds)
 
-        monkeypatch.setattr(GroupConsumer, "end", end_in_a_rebalance)
-    assert (transactions._producers, transactions._ending.tasks) == ({}, set())
+        monkeypatch.setattr(GroupConsumer, "leave_and_close", end_in_a_rebalance)
+    assert (transactions._producers, transactions._stopping_tasks.tasks) == ({}, set())
 
 
 async def test_an_opening_that_is_broken_off_ends_its_producers(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -435,7 +439,7 @@ async def test_a_producer_that_cannot_start_ends_the_other_starts(
     """A late start would fence the next owner of its partition."""
     ended: list[int] = []
 
-    async def start(_: Transactions, tp: TopicPartition) -> None:
+    async def start(_: TransactionalProducers, tp: TopicPartition) -> None:
         if tp.partition == 1:
             raise BrokerUnavailable("no coordinator")
         try:
@@ -443,7 +447,7 @@ async def test_a_producer_that_cannot_start_ends_the_other_starts(
         finally:
             ended.append(tp.partition)
 
-    monkeypatch.setattr(Transactions, "_start", start)
+    monkeypatch.setattr(TransactionalProducers, "_start_producer", start)
     connection: Any
     async with broker_of(kafka).connect() as connection:
         transactions = connection._transactions(Subscription("orders", transactional=True, group="shop"))
@@ -500,11 +504,11 @@ async def test_no_commit_beside_a_transaction_undoes_it(kafka: Kafka, monkeypatc
     async with app.running():
         source: Any = pumps_of(app)[0].source
         await reached.wait()
-        (part,) = source.group.parts.values()
-        assert (part.mark.position, part.bound) == (2, True)
+        (part,) = source.group.partitions.values()
+        assert (part.watermark.position, part.is_in_transaction) == (2, True)
         assert part.committed in (1, 2), "behind the first, or its marker where the committer came by in between"
-        looks = source.watch.clock + 1.5  # two of them, and many ticks of the committer
-        await eventually(lambda: source.watch.clock > looks)
+        looks = source.monitor.clock + 1.5  # two of them, and many ticks of the committer
+        await eventually(lambda: source.monitor.clock > looks)
         assert beside == []
         go_on.set()
         await eventually(lambda: part.committed == 4)  # past the last marker, when nothing is open any more

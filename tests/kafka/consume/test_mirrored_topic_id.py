@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw_kafka.admin.topic_id import full_id, is_recreated
+from streamfw_kafka.admin.topic_id import fetch_full_id, is_recreated
 
 
 async def id_at(cluster_id, hosts, topic):
@@ -12,7 +12,7 @@ async def id_at(cluster_id, hosts, topic):
         brokers = [(number, host, 9092, None, {}) for number, host in enumerate(hosts)]
         return SimpleNamespace(error_code=0, cluster_id=cluster_id, brokers=brokers, high=0, low=topic)
 
-    return await full_id(SimpleNamespace(nodes=SimpleNamespace(ask=ask)), "orders")
+    return await fetch_full_id(SimpleNamespace(nodes=SimpleNamespace(ask=ask)), "orders")
 
 
 @pytest.mark.parametrize(

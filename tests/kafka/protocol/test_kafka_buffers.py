@@ -1,4 +1,4 @@
-"""`Buffers` reads the same records as aiokafka, without a Python call for each."""
+"""`FetchBuffers` reads the same records as aiokafka, without a Python call for each."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from aiokafka.record.util import calc_crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
-from streamfw_kafka.consume.partition import OwnedPartition, maker_of
-from streamfw_kafka.protocol.buffers import Buffers, Make, of_one_format
+from streamfw_kafka.consume.partition import OwnedPartition, delivery_factory
+from streamfw_kafka.protocol.buffers import FetchBuffers, RecordConverter, cut_at_format_change
 
 TP = TopicPartition("orders", 0)
 CONTROL = 0x20
@@ -41,7 +41,11 @@ def batch(base: int, deltas: list[int], producer: int = -1, marker: int | None =
 
 
 def fetched(
-    log: bytes, make: Make | None, start: int = 0, aborted: list[tuple[int, int]] | None = None, isolation: int = 1
+    log: bytes,
+    make: RecordConverter | None,
+    start: int = 0,
+    aborted: list[tuple[int, int]] | None = None,
+    isolation: int = 1,
 ) -> tuple[Any, Any]:
     """Return a response and the state of its partition. Without `make`, it is aiokafka's own."""
     assignment = Assignment([TP])
@@ -49,7 +53,7 @@ def fetched(
     records = PartitionRecords(TP, MemoryRecords(log), aborted, start, None, None, True, isolation)
     result = FetchResult(TP, assignment=assignment, partition_records=records, backoff=0)
     if make is not None:
-        Buffers(make)[TP] = result
+        FetchBuffers(make)[TP] = result
     return result, assignment.state_value(TP)
 
 
@@ -82,9 +86,9 @@ async def test_records_and_positions_are_those_of_aiokafka(
         if (first := begun.pop(producer, None)) is not None and marker == 0:
             aborted.append((producer, first))
 
-    def read(make: Make | None) -> list[object]:
+    def read(make: RecordConverter | None) -> list[object]:
         (result, state), seen = fetched(log, make, start, aborted, isolation), []
-        while result.has_more():
+        while result.has_other_sources():
             seen.append(([record.offset for record in result.getall(most)], state.position))
         return seen
 
@@ -94,16 +98,16 @@ async def test_records_and_positions_are_those_of_aiokafka(
 async def test_nothing_is_read_behind_damage() -> None:
     damaged = batch(2, [0, 1])[:-1] + b"\7"
     result, state = fetched(batch(0, [0, 1]) + damaged + batch(4, [0]), None)
-    buffers = Buffers(as_list)
+    buffers = FetchBuffers(as_list)
     buffers[TP] = result
-    assert (len(result.getall(1)), buffers.raised()) == (1, [])
+    assert (len(result.getall(1)), buffers.failed_partitions()) == (1, [])
     with pytest.raises(CorruptRecordException):
         result.getall(5)
-    assert (buffers.raised(), result.getall(5), state.position) == ([TP], [], 1)
+    assert (buffers.failed_partitions(), result.getall(5), state.position) == ([TP], [], 1)
 
 
 async def test_a_record_becomes_a_delivery_without_a_python_call() -> None:
-    make, part = maker_of("key", bundled=True), OwnedPartition(TP, 0, 0, 0)
+    make, part = delivery_factory("key", bundled=True), OwnedPartition(TP, 0, 0, 0)
 
     def calls(count: int) -> int:
         result, _ = fetched(batch(0, [*range(count)]), lambda tp, records: make(part, records))
@@ -144,6 +148,6 @@ async def test_old_formats_end_before_the_first_batch_of_todays() -> None:
     builder = LegacyRecordBatchBuilder(0, 0, 1 << 20)
     builder.append(0, timestamp=None, key=None, value=b"old")
     old, new = bytes(builder.build()), batch(1, [0])
-    assert (of_one_format(old + new), of_one_format(new + new)) == (old, new + new)
-    result, _ = fetched(old, lambda tp, records: maker_of(None, False)(OwnedPartition(tp, 0, 0, 0), records))
+    assert (cut_at_format_change(old + new), cut_at_format_change(new + new)) == (old, new + new)
+    result, _ = fetched(old, lambda tp, records: delivery_factory(None, False)(OwnedPartition(tp, 0, 0, 0), records))
     assert [(one.body, one.timestamp) for one in result.getall()] == [(b"old", 0.0)]

@@ -20,7 +20,7 @@ from aiokafka.protocol.struct import Struct
 
 from streamfw_kafka.errors import DRIVER_ERRORS
 from streamfw_kafka.protocol.clients import use_links
-from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NOTHING, GroupConsumer, fresh_assignor
+from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NO_PARTITION, GroupConsumer, fresh_assignor
 from streamfw_kafka.protocol.requests import MetadataRequest
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import fill, filled, topic
@@ -69,7 +69,7 @@ def test_a_commit_is_one_attempt_and_takes_the_generation_before_it_suspends() -
 
 
 def test_records_may_come_before_the_listener_has_been_told() -> None:
-    """`Membership.gate`: the assignment is there first, and what the listener raises is swallowed."""
+    """`Membership.is_assigned`: the assignment is there first, and what the listener raises is swallowed."""
     text = text_of(Coordinator._on_join_complete)
     assert one_behind_another(
         text, "assign_from_subscribed(", "await self._stop_commit_offsets", "on_partitions_assigned"
@@ -92,7 +92,7 @@ def test_what_is_drained_is_returned_without_a_suspension() -> None:
 
 
 def test_what_is_fetched_is_asked_for_its_records_as_we_answer() -> None:
-    """`Buffers`: what `FetchResult.getall` does besides, it does as well; and nobody else reads a record."""
+    """`FetchBuffers`: what `FetchResult.getall` does besides, it does as well; and nobody else reads a record."""
     assert "self._records[tp] = FetchResult(" in text_of(fetcher.Fetcher._proc_fetch_request)
     assert one_behind_another(
         text_of(fetcher.FetchResult.getall),
@@ -136,14 +136,14 @@ def test_a_static_member_sends_its_name_with_a_join_only() -> None:
 
 
 def test_a_heartbeat_is_asked_of_the_object_and_says_whether_it_was_accepted() -> None:
-    """`GroupConsumer.heartbeats` counts in its place."""
+    """`GroupConsumer.heartbeat_count` counts in its place."""
     assert "success = await self._do_heartbeat()" in text_of(Coordinator._heartbeat_routine)
     accepted = text_of(Coordinator._do_heartbeat)
     assert accepted.count("return True") == 2 and "return False" in accepted
 
 
 def test_who_does_not_poll_leaves_the_group_by_a_clock_that_we_set() -> None:
-    """`GroupConsumer.stay_polled`."""
+    """`GroupConsumer.mark_polled`."""
     text = inspect.getsource(subscription_state.SubscriptionState)
     idle = text[text.index("def fetcher_idle_time") :]
     assert "time.monotonic() - self._last_fetch_ended" in idle
@@ -163,7 +163,7 @@ def test_nobody_else_tells_the_assignor_its_generation() -> None:
 
 
 def test_stopping_waits_for_a_join_and_does_not_leave_before() -> None:
-    """Why `GroupConsumer.end` leaves by another connection when a join takes long."""
+    """Why `GroupConsumer.leave_and_close` leaves by another connection when a join takes long."""
     text = text_of(Coordinator.close)
     assert one_behind_another(text, "await self._coordination_task", "await self._maybe_leave_group()")
     assert "connected(" in text_of(AIOKafkaClient._get_conn) and "group" in text_of(AIOKafkaClient._get_conn)
@@ -196,7 +196,7 @@ async def test_assignors_of_one_class_overwrite_each_other_and_fresh_ones_do_not
         assert {tp.topic for tp in first.member_assignment or ()} == {one}
         assert {tp.topic for tp in second.member_assignment or ()} == {two}
         assert first.generation == NO_GENERATION and consumer.generation == 1  # until we tell it
-        consumer.tell_assignor(1)
+        consumer.set_assignor_generation(1)
         assert (first.generation, second.generation) == (1, NO_GENERATION)
         assert StickyPartitionAssignor.member_assignment is None
 
@@ -227,12 +227,12 @@ async def test_a_partition_left_out_keeps_its_buffer(kafka: Kafka) -> None:
     async with joined(kafka, name, group, fresh_assignor()) as consumer:
         for tp in (left, other):
             consumer.seek(tp, 0)
-        await eventually(lambda: consumer.buffered(left) and consumer.buffered(other))
-        assert await consumer.getmany(NOTHING, timeout_ms=0) == {}
-        assert consumer.buffered(left) and consumer.read_to(left) == 0
+        await eventually(lambda: consumer.has_buffered(left) and consumer.has_buffered(other))
+        assert await consumer.getmany(NO_PARTITION, timeout_ms=0) == {}
+        assert consumer.has_buffered(left) and consumer.next_offset(left) == 0
         assert [*await consumer.getmany(other, timeout_ms=1000)] == [other]
-        assert consumer.buffered(left) and consumer.read_to(left) == 0 and consumer.read_to(other) == 10
-        assert consumer.read_to(TopicPartition(name, 7)) is None
+        assert consumer.has_buffered(left) and consumer.next_offset(left) == 0 and consumer.next_offset(other) == 10
+        assert consumer.next_offset(TopicPartition(name, 7)) is None
 
 
 async def test_records_are_what_aiokafka_makes_of_them(kafka: Kafka) -> None:
@@ -268,9 +268,9 @@ async def test_records_are_what_aiokafka_makes_of_them(kafka: Kafka) -> None:
 async def test_a_consumer_tells_whether_it_is_kept_in_the_group(kafka: Kafka) -> None:
     name, group = await topic(kafka), new_name("group")
     async with joined(kafka, name, group, fresh_assignor()) as consumer:
-        await eventually(lambda: consumer.beating and consumer.coordinated)
+        await eventually(lambda: consumer.is_heartbeating and consumer.is_coordinating)
         consumer._coordinator._coordination_task.cancel()
-        await eventually(lambda: not consumer.coordinated)
+        await eventually(lambda: not consumer.is_coordinating)
         with pytest.raises((KafkaError, asyncio.CancelledError)):
             consumer._coordinator.check_errors()
         consumer._coordinator._coordination_task = asyncio.create_task(asyncio.sleep(0))
@@ -306,7 +306,7 @@ def test_a_request_on_a_connection_that_has_just_broken_is_an_outage(kafka: Kafk
     async def ask() -> None:
         async with desk(kafka.url) as it:
             nodes = it.cluster.nodes
-            await nodes.learn()
+            await nodes.discover()
             node = next(iter(nodes._addresses))
             link = await nodes.connection(node, "asking")
             link._writer.transport.abort()

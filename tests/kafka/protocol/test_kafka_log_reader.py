@@ -8,7 +8,7 @@ from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.nodes import Nodes
-from streamfw_kafka.settings import parsed
+from streamfw_kafka.settings import parse_settings
 
 
 async def test_a_failed_reader_does_not_fail_its_connection(monkeypatch):
@@ -22,6 +22,6 @@ async def test_a_failed_reader_does_not_fail_its_connection(monkeypatch):
     monkeypatch.setattr(AIOKafkaConsumer, "stop", fail)
     owner = Supervisor()
     with pytest.raises(BrokerError):
-        async with reading(Nodes(parsed("kafka://127.0.0.1:1"), owner=owner), {}):
+        async with reading(Nodes(parse_settings("kafka://127.0.0.1:1"), owner=owner), {}):
             pass
     assert owner.problem() is None

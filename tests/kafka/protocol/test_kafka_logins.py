@@ -35,7 +35,7 @@ async def set_password(kafka, user, password):
     async def accepted():
         async with desk(f"kafka://{user}:{password}@{kafka.sasl}/?sasl=SCRAM-SHA-256") as it:
             try:
-                return await it.cluster.nodes.learn()
+                return await it.cluster.nodes.discover()
             except BrokerRefused:
                 return None
 
@@ -54,10 +54,10 @@ async def test_a_connection_outlives_its_session(kafka, mechanism, caplog):
 
     options = {"username": login.user} if login else {"sasl_extensions": "logicalCluster=lkc-1, identityPoolId=p"}
     async with desk(f"kafka://{kafka.expiring}", sasl=mechanism, password=secret, **options) as it:
-        await it.cluster.names()
+        await it.cluster.topic_names()
         link, before = await it.cluster.nodes.connection(1, "asking"), len(given)
         await asyncio.sleep(2.1)
-        await asyncio.gather(*(it.cluster.names(fresh=True) for _ in range(3)))
+        await asyncio.gather(*(it.cluster.topic_names(fresh=True) for _ in range(3)))
         assert link.connected() and len(given) > before
     assert not any(one[:16] in caplog.text for one in given)
 
@@ -109,7 +109,7 @@ async def test_expiring_sessions_make_no_dead_letters(kafka, monkeypatch, renews
 
 async def test_an_outage_of_a_publish_in_a_transaction_uses_no_attempt(kafka, monkeypatch):
     name, out, group = await filled(kafka, 1), await topic(kafka), new_name()
-    attempts, ensure = [], Cluster.ensure
+    attempts, ensure = [], Cluster.ensure_topic
 
     async def away_at_first(self, name, create=True):
         if name == out and len(attempts) == 1:
@@ -121,7 +121,7 @@ async def test_an_outage_of_a_publish_in_a_transaction_uses_no_attempt(kafka, mo
         attempts.append(number)
         return number
 
-    monkeypatch.setattr(Cluster, "ensure", away_at_first)
+    monkeypatch.setattr(Cluster, "ensure_topic", away_at_first)
     async with app_of(kafka, copy, name=group).running():
         await all_committed(kafka, name, group)
     assert attempts == [0, 0] and await read(kafka, f"{name}.dead") == []
@@ -173,10 +173,10 @@ async def test_a_publish_that_gives_up_names_the_login(kafka):
     login = kafka.logins["PLAIN"]
     password = login.password
     async with desk(login_url(kafka.sasl, login), password=lambda: password, publish_timeout=0.5) as it:
-        await it.cluster.nodes.learn()
+        await it.cluster.nodes.discover()
         password = "wr0ng"
         with pytest.raises(BrokerUnavailable):
-            await it.cluster.names()
+            await it.cluster.topic_names()
         (error,) = await it.publish(new_name(), b"1")
     assert type(error) is Unavailable and "check user, password" in str(error)
 

@@ -6,7 +6,7 @@ from aiokafka.client import AIOKafkaClient
 
 from streamfw import subscriber
 from streamfw_kafka.protocol.link import Link
-from streamfw_kafka.protocol.quiet import quieten
+from streamfw_kafka.protocol.quiet import limit_logging
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
 
@@ -50,5 +50,5 @@ async def test_other_errors_and_other_clients_are_heard(kafka, caplog):
         return caplog.text.count("'no topic!' is not a valid topic name")
 
     ours, theirs = AIOKafkaClient(bootstrap_servers=kafka.bootstrap), AIOKafkaClient(bootstrap_servers=kafka.bootstrap)
-    quieten(ours)
+    limit_logging(ours)
     assert (await complaints(ours), await complaints(theirs)) == (1, 3)

@@ -19,7 +19,14 @@ from hypothesis import strategies as st
 
 from streamfw.message import TOMBSTONE, Headers
 from streamfw_kafka.protocol import undecodable_headers as foreign
-from streamfw_kafka.protocol.records import MESSAGE_ID, encoded, key_of, message_id_of, value_of, visible_headers
+from streamfw_kafka.protocol.records import (
+    MESSAGE_ID,
+    encode_key_and_headers,
+    key_of,
+    message_id_of,
+    value_of,
+    visible_headers,
+)
 from streamfw_kafka.protocol.requests import ProduceRequest
 from streamfw_kafka.protocol.undecodable_headers import TolerantRecords, tolerate_undecodable_headers
 from tests.kafka.kafka_kit import Desk, desk, new_name, outgoing, read
@@ -37,7 +44,7 @@ pairs = st.lists(st.tuples(names, st.one_of(st.none(), st.binary())))
 def test_what_goes_out_comes_back(key: bytes | None, headers: Pairs, message_id: str) -> None:
     message = outgoing("t", key=key_of(key), message_id=message_id)
     message.headers = Headers.of(tuple(headers))
-    wire_key, wire_pairs = encoded(message)
+    wire_key, wire_pairs = encode_key_and_headers(message)
     record = SimpleNamespace(headers=tuple(wire_pairs), topic="t", partition=3, offset=14)
     assert wire_key == key
     assert message_id_of(record) == message_id
@@ -100,8 +107,8 @@ def batch_of(first: int, odd: bool, codec: int = 0) -> bytearray:
 
 async def write(it: Desk, topic: str, data: bytearray) -> None:
     request = ProduceRequest(None, -1, 5000, [(topic, [(0, data)])])
-    leader = (await it.cluster.ensure(topic))[0]
-    ((_, (answer,)),) = (await it.cluster.nodes.ask(request, "writing", node=leader)).topics
+    leader = (await it.cluster.ensure_topic(topic))[0]
+    ((_, (answer,)),) = (await it.cluster.nodes.send_request(request, "writing", node=leader)).topics
     assert answer[1] == 0
 
 
@@ -174,7 +181,9 @@ def test_records_of_all_codecs_are_read_alike(codec: int) -> None:
         (r.offset, r.timestamp, r.timestamp_type, r.key, r.value, r.headers, r.checksum) for r in expected.next_batch()
     ]
     assert [row[4] for row in found[1]] == [b"5", b"6", None]
-    assert list(foreign._read(memoryview(batch_of(0, False, codec)))) == [foreign.Record(*row[:6]) for row in found[0]]
+    assert list(foreign._decode_records(memoryview(batch_of(0, False, codec)))) == [
+        foreign.DecodedRecord(*row[:6]) for row in found[0]
+    ]
 
 
 def test_what_is_corrupt_stays_an_error() -> None:
@@ -191,11 +200,11 @@ def test_what_is_corrupt_stays_an_error() -> None:
             return iter(self.batch)
 
     with pytest.raises(CorruptRecordException):
-        list(foreign._Batch(Python(), memoryview(data)))
+        list(foreign._TolerantBatch(Python(), memoryview(data)))
 
 
 def test_without_the_extension_it_is_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     data = batch_of(0, True)
-    found = list(foreign._Batch(_DefaultRecordBatchPy(memoryview(data)), memoryview(data)))
+    found = list(foreign._TolerantBatch(_DefaultRecordBatchPy(memoryview(data)), memoryview(data)))
     assert [record.offset for record in found] == [0, 1, 2]
     assert found[1].headers[1] == ("\udcff\udcfe\udcfdx", b"v" * 200)

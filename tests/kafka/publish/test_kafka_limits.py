@@ -47,7 +47,7 @@ async def limited(kafka, key, rate):
     """Return a client id with a quota. The server allows a burst of ten seconds."""
     client = new_name("client")
     async with desk(kafka.url) as it:
-        assert (await it.cluster.nodes.ask(AlterQuota(client, key, rate), "quota")).entries[0][0] == 0
+        assert (await it.cluster.nodes.send_request(AlterQuota(client, key, rate), "quota")).entries[0][0] == 0
     return client
 
 

@@ -70,13 +70,13 @@ def queues(it: Desk, topic: str) -> list[SendQueue]:
 def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of all requests, as they are sent."""
     made: list[str] = []
-    sent = Nodes.sent
+    sent = Nodes.send_on
 
     async def noted(connection: Any, request: Any) -> Any:
         made.append(type(request).__name__)
         return await sent(connection, request)
 
-    monkeypatch.setattr(Nodes, "sent", staticmethod(noted))
+    monkeypatch.setattr(Nodes, "send_on", staticmethod(noted))
     return made
 
 
@@ -127,7 +127,7 @@ async def test_keys_and_header_names_that_are_not_utf8_go_out_as_they_came(kafka
     # The protocol wants UTF-8 for names, and aiokafka insists, unless somebody in this process had to make it tolerant
     # (see test_kafka_wire): so the server is asked, and not what can be read.
     partition = aiokafka_murmur2(raw) % (1 << 31) % 4
-    assert await it.cluster.ends(topic) == {TopicPartition(topic, n): 5 * (n == partition) for n in range(4)}
+    assert await it.cluster.topic_ends(topic) == {TopicPartition(topic, n): 5 * (n == partition) for n in range(4)}
 
 
 async def test_a_tombstone_is_a_null_and_no_bytes_are_no_bytes(kafka: Kafka, it: Desk, topic: str) -> None:
@@ -156,7 +156,7 @@ async def test_compression(kafka: Kafka, topic: str, codec: str) -> None:
     async with desk(kafka.url, compression=codec) as it:
         assert await it.publish(topic, *text, key="k") == ()
         assert await it.publish(topic, random.randbytes(1000), key="k") == ()  # grows, so it is sent as it is
-        before = {tp.partition: end for tp, end in (await it.cluster.ends(topic)).items()}
+        before = {tp.partition: end for tp, end in (await it.cluster.topic_ends(topic)).items()}
     assert sorted(before.values()) == [0, 0, 0, 201]
     assert bodies(await read(kafka, topic))[:-1] == text
 
@@ -389,7 +389,7 @@ async def test_a_topic_that_does_not_exist_is_unroutable_with_those_near(kafka: 
     assert kinds(answers) == [Unroutable, None]
     assert f"topic {wrong!r} does not exist; near it: {topic!r}" in str(answers[0])
     assert "create it, or set create_topics=true" in str(answers[0])
-    assert wrong not in await it.cluster.names(fresh=True)
+    assert wrong not in await it.cluster.topic_names(fresh=True)
     await kafka.create_topic(wrong)
     assert await eventually_stored(it, wrong)
 
@@ -402,7 +402,7 @@ async def eventually_stored(it: Desk, topic: str) -> bool:
 
 
 async def test_a_missing_topic_is_not_asked_for_with_every_message(it: Desk, requests: list[str], monkeypatch) -> None:
-    monkeypatch.setattr("streamfw_kafka.admin.cluster._KEPT_MISSING", 3600.0)  # however slow the machine is
+    monkeypatch.setattr("streamfw_kafka.admin.cluster._MISSING_CACHE_SECONDS", 3600.0)  # however slow the machine is
     name = new_name()
     for _ in range(50):
         assert kinds(await it.publish(name, b"1")) == [Unroutable]
@@ -503,8 +503,8 @@ async def test_a_server_with_rights_that_makes_topics_by_itself(services_directo
                     assert "TOPIC_AUTHORIZATION_FAILED" in str(answer)
                     assert "the user lacks a right: grant it" in str(answer)
             assert kinds(await it.publish("ghost", b"1")) == [Unroutable]
-            assert await it.cluster.ends("ghost") == {}
-            assert await it.cluster.names(fresh=True) == [allowed, readable]
+            assert await it.cluster.topic_ends("ghost") == {}
+            assert await it.cluster.topic_names(fresh=True) == [allowed, readable]
 
 
 async def test_a_wrong_password_is_an_answer(kafka: Kafka) -> None:
@@ -567,7 +567,7 @@ class losing:
         self._monkeypatch = monkeypatch
 
     def __enter__(self) -> losing:
-        sent = Nodes.sent
+        sent = Nodes.send_on
 
         async def lossy(connection: Any, request: Any) -> Any:
             if type(request).__name__ != "ProduceRequest" or not self.left:
@@ -578,8 +578,8 @@ class losing:
             connection.close()
             raise ConnectionResetError(f"the {fault} is lost")
 
-        self._monkeypatch.setattr(Nodes, "sent", staticmethod(lossy))
-        self._undo: Callable[[], None] = lambda: self._monkeypatch.setattr(Nodes, "sent", staticmethod(sent))
+        self._monkeypatch.setattr(Nodes, "send_on", staticmethod(lossy))
+        self._undo: Callable[[], None] = lambda: self._monkeypatch.setattr(Nodes, "send_on", staticmethod(sent))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -601,7 +601,7 @@ async def test_a_connection_that_is_cut_is_made_again(
     kafka: Kafka, it: Desk, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The transport is aborted under every third request, at some moment; nothing is lost, doubled or overtaken."""
-    sent, loop = Nodes.sent, asyncio.get_running_loop()
+    sent, loop = Nodes.send_on, asyncio.get_running_loop()
     requests = itertools.count()
     cuts = 0
 
@@ -612,7 +612,7 @@ async def test_a_connection_that_is_cut_is_made_again(
             cuts += 1
         return await sent(connection, request)
 
-    monkeypatch.setattr(Nodes, "sent", staticmethod(cut))
+    monkeypatch.setattr(Nodes, "send_on", staticmethod(cut))
     publishes: list[asyncio.Task[Any]] = []
     while cuts < 8:
         publishes += [asyncio.create_task(it.publish(topic, b"%d" % (len(publishes) + n), key="k")) for n in range(3)]
@@ -625,7 +625,7 @@ async def test_a_request_that_arrives_late_does_not_overtake(
     kafka: Kafka, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its publisher was told that the outcome is unknown, and has published more since."""
-    sent = Nodes.sent
+    sent = Nodes.send_on
     held: list[Any] = []
 
     async def hold(connection: Any, request: Any) -> Any:
@@ -637,10 +637,10 @@ async def test_a_request_that_arrives_late_does_not_overtake(
     async with desk(kafka.url, publish_timeout=4.0) as it:
         assert await it.publish(topic, b"1", key="k") == ()
         with monkeypatch.context() as patch:
-            patch.setattr(Nodes, "sent", staticmethod(hold))
+            patch.setattr(Nodes, "send_on", staticmethod(hold))
             assert kinds(await it.publish(topic, b"late", key="k")) == [OutcomeUnknown]
         assert await it.publish(topic, b"2", key="k") == ()
-        response = await it.cluster.nodes.ask(held[0], "sending it after all")
+        response = await it.cluster.nodes.send_request(held[0], "sending it after all")
         assert [answer[1] for _, answers in response.topics for answer in answers] == [InvalidProducerEpoch.errno]
     assert bodies(await read(kafka, topic)) == [b"1", b"2"]
 
@@ -651,7 +651,7 @@ class Chaos:
 
     def __init__(self, it: Desk, seed: int) -> None:
         self.faults: Counter[str] = Counter()
-        self._it, self._chance, self._sent = it, random.Random(seed), Nodes.sent
+        self._it, self._chance, self._sent = it, random.Random(seed), Nodes.send_on
         self._late: set[asyncio.Task[Any]] = set()
 
     async def sent(self, connection: Any, request: Any) -> Any:
@@ -705,7 +705,7 @@ async def test_whatever_breaks_the_answers_are_right(
             if await it.publish(topic, b"warm %d" % tries, key="warm") == ():
                 break
         with monkeypatch.context() as patch:
-            patch.setattr(Nodes, "sent", staticmethod(chaos.sent))
+            patch.setattr(Nodes, "send_on", staticmethod(chaos.sent))
 
             async def publisher(key: str) -> None:
                 numbers = itertools.count()
@@ -756,7 +756,7 @@ async def test_a_server_that_goes_and_comes(own_kafka: OwnKafka) -> None:
         async def silent() -> bool:
             try:
                 async with asyncio.timeout(0.2):
-                    await it.cluster.names(fresh=True)
+                    await it.cluster.topic_names(fresh=True)
             except TimeoutError:
                 return True
             return False
@@ -791,7 +791,7 @@ async def publish_through_restarts(own_kafka: OwnKafka) -> None:
 
         async def asker() -> None:
             while going:
-                for question in (it.cluster.ends(topic), it.cluster.committed("g")):
+                for question in (it.cluster.topic_ends(topic), it.cluster.committed_offsets("g")):
                     try:
                         await question
                     except BrokerUnavailable:
@@ -806,8 +806,8 @@ async def publish_through_restarts(own_kafka: OwnKafka) -> None:
                 await asyncio.to_thread(end)
         going = False
         await asyncio.gather(*tasks)
-        assert sum((await it.cluster.ends(topic)).values()) == len(stored)
-        assert await it.cluster.committed("g") == {}
+        assert sum((await it.cluster.topic_ends(topic)).values()) == len(stored)
+        assert await it.cluster.committed_offsets("g") == {}
     by_name: dict[str, list[int]] = defaultdict(list)
     for record in await read(kafka, topic):
         name, number = record.value.decode().split()
@@ -878,7 +878,7 @@ async def admin(kafka: Kafka) -> AsyncIterator[AIOKafkaAdminClient]:
 async def test_a_topic_that_is_deleted_while_running_is_unroutable(
     kafka: Kafka, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publish, "_SETTLING", 0.1)
+    monkeypatch.setattr(publish, "_NEW_TOPIC_SECONDS", 0.1)
     async with desk(kafka.url, metadata_age=0.1) as it:
         assert await it.publish(topic, b"1") == ()
         await kafka.delete_topic(topic)
@@ -892,10 +892,10 @@ async def test_one_answer_that_a_topic_is_gone_is_not_believed(
     kafka: Kafka, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node may lag behind."""
-    monkeypatch.setattr(publish, "_SETTLING", 0.0)
+    monkeypatch.setattr(publish, "_NEW_TOPIC_SECONDS", 0.0)
     async with desk(kafka.url) as it:
         assert await it.publish(topic, b"1") == ()
-        it.publisher._update(topic, None)
+        it.publisher._update_target(topic, None)
         assert await it.publish(topic, b"2") == ()
         await eventually(lambda: it.publisher._targets[topic].missing_since is None)
 
@@ -904,12 +904,12 @@ async def test_a_topic_that_is_found_again_loses_nothing_as_a_duplicate(
     kafka: Kafka, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its numbers begin at 0, under a producer id that the server does not know."""
-    monkeypatch.setattr(publish, "_SETTLING", 0.0)
-    monkeypatch.setattr(publish, "_CERTAIN", 0.0)
+    monkeypatch.setattr(publish, "_NEW_TOPIC_SECONDS", 0.0)
+    monkeypatch.setattr(publish, "_CONFIRM_DELETION_SECONDS", 0.0)
     async with desk(kafka.url) as it:
         for number in range(5):
             assert await it.publish(topic, b"%d" % number, key="k") == ()
-        it.publisher._update(topic, None)
+        it.publisher._update_target(topic, None)
         assert topic not in it.publisher._targets
         for number in range(5, 10):
             assert await it.publish(topic, b"%d" % number, key="k") == ()
@@ -922,9 +922,9 @@ async def test_a_partition_that_took_nothing_for_a_while_gets_records_again(kafk
         target = it.publisher._targets[topic]
         assert it.publisher._sender is not None
         for queue in target.queues[1:]:
-            queue.pause, queue.active = 1.0, True  # as after a batch that expired
-            it.publisher._sender._busy[queue] = None
-            assert it.publisher._sender._first(queue) is None
+            queue.backoff, queue.is_active = 1.0, True  # as after a batch that expired
+            it.publisher._sender._active_queues[queue] = None
+            assert it.publisher._sender._first_live_batch(queue) is None
         for number in range(50):
             assert await it.publish(topic, b"%d" % number) == ()
     assert {record.partition for record in await read(kafka, topic)} == set(range(len(target.queues)))
@@ -935,13 +935,13 @@ async def test_a_batch_whose_time_is_over_leaves_the_others_of_its_request_alone
 ) -> None:
     async with desk(kafka.url, publish_timeout=2.0) as it:
         assert await it.send(*(outgoing(topic, b"0", key=f"k{n}") for n in range(20))) == ()
-        sent = Nodes.sent
+        sent = Nodes.send_on
 
         async def slowly(connection: Any, request: Any) -> Any:
             await asyncio.sleep(1.2 if type(request).__name__ == "ProduceRequest" else 0)
             return await sent(connection, request)
 
-        monkeypatch.setattr(Nodes, "sent", staticmethod(slowly))
+        monkeypatch.setattr(Nodes, "send_on", staticmethod(slowly))
         first, second = (next(k for k in map(str, range(99)) if _lane_of(it, topic, k) == index) for index in (0, 1))
         holding = asyncio.create_task(it.publish(topic, b"1", key=first))
         await asyncio.sleep(0.1)
@@ -974,7 +974,7 @@ async def test_a_cancelled_publish_leaves_nothing_behind(kafka: Kafka, it: Desk,
     assert await it.publish(topic, b"last", key="k") == ()
     sender = it.publisher._sender
     assert sender is not None
-    assert not sender._busy
+    assert not sender._active_queues
     assert asyncio.all_tasks() <= before
     texts = bodies(await read(kafka, topic))
     assert (texts[0], texts[-1]) == (b"warm", b"last")
@@ -1002,7 +1002,7 @@ async def test_closing_answers_for_what_is_left(kafka: Kafka, monkeypatch: pytes
         async def silent(connection: Any, request: Any) -> Any:
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(Nodes, "sent", staticmethod(silent))
+        monkeypatch.setattr(Nodes, "send_on", staticmethod(silent))
         sent = asyncio.create_task(it.publish(topic, b"2"))
         await eventually(lambda: any(batch.data is not None for batch in queues(it, topic)[0].batches))
         waiting = asyncio.create_task(it.publish(topic, b"3"))
@@ -1023,12 +1023,12 @@ async def test_a_bug_of_ours_leaves_nobody_waiting(
     assert await it.publish(topic, b"1") == ()
     failing = iter([True, False])
 
-    def broken(self: sending.Sender, taken: Any) -> Any:
+    def broken(self: sending.BatchSender, taken: Any) -> Any:
         if next(failing, False):
             raise RuntimeError("broken")
         return request(self, taken)
 
-    request = sending.Sender._request
-    monkeypatch.setattr(sending.Sender, "_request", broken)
+    request = sending.BatchSender._build_request
+    monkeypatch.setattr(sending.BatchSender, "_build_request", broken)
     assert await it.publish(topic, b"2") == ()
     assert "RuntimeError: broken" in caplog.text

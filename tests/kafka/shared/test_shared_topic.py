@@ -13,8 +13,8 @@ from streamfw import App, DeadLetter, Retry, Shared, discarding, subscriber
 from streamfw.broker import Subscription
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.features.shared.presence import Presence
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.presence import PresenceReporter
+from streamfw.features.shared.reader import SharedReader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.protocol.finished import finished_word
@@ -35,11 +35,11 @@ async def site(kafka, database, migrated):
         "db": PostgresBroker(database.dsn, auto_migrate=True, poll=60),
     }
     async with brokers["default"].connect() as connection, brokers["db"].connect() as store:
-        await connection.cluster.create(name)
+        await connection.cluster.create_topic(name)
 
         @asynccontextmanager
         async def reader(name=name, **options):
-            opened = await Reader.open(await connection.open_log(Topic(name, **options)), store, "g")
+            opened = await SharedReader.open(await connection.open_log(Topic(name, **options)), store, "g")
             try:
                 yield opened
             finally:
@@ -86,11 +86,11 @@ async def test_aborted_records_and_markers_are_skipped(site, kafka):
             await (producer.abort_transaction() if number == 1 else producer.commit_transaction())
         assert await take(reader, 2) == [0, 2]
         assert await reader.receive(9, LONG) == []
-        assert ((await reader.status()).waiting, reader.scanner.gone) == (0, 0)
+        assert ((await reader.status()).waiting, reader.scanner.dropped_count) == (0, 0)
 
 
 async def test_a_parked_key_with_a_small_cache_and_retention(site, monkeypatch):
-    monkeypatch.setattr(chunks, "CACHE", 1)
+    monkeypatch.setattr(chunks, "CACHE_BYTES", 1)
     await site.send(range(30_000))
     await site.send([-1], key="quiet")
     async with site.reader() as reader:
@@ -99,7 +99,7 @@ async def test_a_parked_key_with_a_small_cache_and_retention(site, monkeypatch):
         await site.connection.cluster.delete_records({TopicPartition(site.name, 0): 15_000})
         reader.log.forget()
         assert await take(reader, 15_000) == list(range(15_000, 30_000))
-        assert reader.scanner.gone >= 9_999
+        assert reader.scanner.dropped_count >= 9_999
         await reader.seek({0: 29_999})
         assert await take(reader, 2) == [29_999, -1]
 
@@ -185,7 +185,7 @@ async def test_a_group_whose_journal_is_lost_continues(site, database, caplog):
     await site.send([1, 2])
     async with site.reader() as reader:
         assert await take(reader, 1) == [1]
-        await Presence(reader, LONG, Supervisor()).close()
+        await PresenceReporter(reader, LONG, Supervisor()).close()
     await database.administer("select streamfw.journal_drop(id) from streamfw.journal")
     async with site.reader() as reader:
         assert await take(reader, 1) == [2]
@@ -196,7 +196,7 @@ async def test_a_store_that_is_restored_under_a_running_reader(site, database, c
     await site.send([1])
     async with site.reader() as reader:
         assert await take(reader, 1) == [1]
-        copied = reader.replica.seen
+        copied = reader.replica.last_row
         await site.send([2, 3, 4])
         some = await reader.receive(3, LONG, wait=LONG)
         await reader.finish([one.receipt for one in some if one.body != b"3"])
@@ -213,7 +213,7 @@ async def test_a_group_that_returns_to_its_first_store(site, database):
             for number in numbers:
                 await site.send([number])
                 assert await take(reader, 1) == [number]
-            await Presence(reader, LONG, Supervisor()).close()
+            await PresenceReporter(reader, LONG, Supervisor()).close()
         if change:
             await database.administer(f"update streamfw.journal set {change}")
         if "second" in change:
@@ -222,7 +222,7 @@ async def test_a_group_that_returns_to_its_first_store(site, database):
 
 async def test_a_forgotten_group_obeys_a_later_start(site):
     async with site.reader() as reader:
-        await Presence(reader, LONG, Supervisor()).close()
+        await PresenceReporter(reader, LONG, Supervisor()).close()
     await site.connection.withdraw(site.name, "g")
     await site.send([1])
     async with site.reader(start="latest") as reader:
@@ -247,9 +247,11 @@ async def test_a_consumer_group_is_continued(site):
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
     for module in (chunks, topic_log):
         monkeypatch.setattr(module, "CACHE", 4 << 20)
-    monkeypatch.setattr(topic_log, "LARGE", 1 << 16)
-    chance, decoded, keep = random.Random(1), [], chunks.Chunks._keep
-    monkeypatch.setattr(chunks.Chunks, "_keep", lambda self, one: decoded.append(len(one.records)) or keep(self, one))
+    monkeypatch.setattr(topic_log, "SEQUENTIAL_FETCH_BYTES", 1 << 16)
+    chance, decoded, keep = random.Random(1), [], chunks.ChunkCache._add_chunk
+    monkeypatch.setattr(
+        chunks.ChunkCache, "_add_chunk", lambda self, one: decoded.append(len(one.records)) or keep(self, one)
+    )
     for _ in range(80):
         await site.connection.publish([outgoing(site.name, b"1", key=str(chance.randrange(2000))) for _ in range(500)])
     async with site.reader() as reader:
@@ -258,8 +260,8 @@ async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch
 
 
 async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
-    name, fetch = f"{site.name}-two", chunks.Chunks.fetch
-    await site.connection.cluster.create(name, 2)
+    name, fetch = f"{site.name}-two", chunks.ChunkCache.fetch
+    await site.connection.cluster.create_topic(name, 2)
     await site.connection.publish([outgoing(name, b"%d" % n, key=str(n)) for n in range(20)])
 
     async def failing(self, address, size):
@@ -267,14 +269,14 @@ async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
             raise BrokerUnavailable("its node is away")
         return await fetch(self, address, size)
 
-    monkeypatch.setattr("streamfw.features.shared.reader.REST", 0.1)
+    monkeypatch.setattr("streamfw.features.shared.reader.UNREADABLE_RETRY_SECONDS", 0.1)
     async with site.reader(name) as reader:
         reader.log.forget()
-        monkeypatch.setattr(chunks.Chunks, "fetch", failing)
+        monkeypatch.setattr(chunks.ChunkCache, "fetch", failing)
         first = await reader.receive(20, LONG)
-        await reader.scanner.look()
+        await reader.scanner.poll_now()
         assert ({one.partition for one in first}, reader.scanner.survey.problem) == ({0}, "its node is away")
-        monkeypatch.setattr(chunks.Chunks, "fetch", fetch)
+        monkeypatch.setattr(chunks.ChunkCache, "fetch", fetch)
         reader.log.forget()
         assert [one.attempt for one in first + await reader.receive(20, LONG, wait=LONG)] == [1] * 20
 

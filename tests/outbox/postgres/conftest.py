@@ -9,8 +9,8 @@ from tests.postgres.conftest import walks_count_as_quick  # noqa: F401
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(relay, "LOOK_EVERY", 0.1)
-    monkeypatch.setattr(refusals, "PATIENCE", 0.1)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(refusals, "UNHEALTHY_AFTER_SECONDS", 0.1)
 
 
 @pytest.fixture

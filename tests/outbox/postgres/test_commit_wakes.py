@@ -137,16 +137,16 @@ async def test_a_commit_during_a_tick_causes_another_one(database):
             await asyncio.sleep(0.1)
         await asleep(app)
         (source,) = (pump.source for pump in helpers.pumps_of(app))
-        look = source._claimer.look
+        look = source._claimer.scan
 
         async def look_before_the_commit():
-            source._claimer.look = look
+            source._claimer.scan = look
             row = await look()
             await slow.execute("commit")
             await eventually(lambda: source._timing.wants_claim)
             return row
 
-        source._claimer.look = look_before_the_commit
+        source._claimer.scan = look_before_the_commit
         source.wake(1e-6)
         await eventually(lambda: seen == [1, 2, 3, 4, 0])
 
@@ -206,7 +206,7 @@ async def test_a_transaction_can_still_be_prepared(services_directory):
 
 
 async def test_an_older_schema_is_named(database, sql):
-    await migrations.apply(sql, "streamfw", migrations.Part("queues", QUEUES.migrations[:5]))
+    await migrations.apply(sql, "streamfw", migrations.MigrationSeries("queues", QUEUES.migrations[:5]))
     with pytest.raises(BrokerRefused, match="streamfw postgres migrate"):
         async with sql.transaction():
             await App(broker=database.dsn).publish("q", 1, using=sql)

@@ -10,9 +10,9 @@ import pytest
 from streamfw import App, Backoff, Headers, Outgoing
 from streamfw.errors import Unavailable
 from streamfw.outbox import delays, outbox, relay
-from streamfw.outbox.outbox import restored, row_of
-from streamfw.outbox.ownership import Origin, spelt
-from streamfw.outbox.sharing import queue_to
+from streamfw.outbox.outbox import restore_message, row_of
+from streamfw.outbox.ownership import Origin, normalize_aliases
+from streamfw.outbox.sharing import queue_of_target
 from streamfw.util.addresses import same_broker
 from streamfw_postgres import PostgresBroker, Queue
 from tests.helpers import eventually
@@ -135,7 +135,7 @@ async def test_two_addresses_of_one_broker_keep_the_order_of_parked_keys(url, sq
             origin = Origin("default", target.address())
             message = Outgoing(name="nowhere", body=b"%d" % number, message_id=str(number), key=str(number))
             row = row_of(message, "default", origin)
-            row.name = queue_to("outbox.default", origin)
+            row.name = queue_of_target("outbox.default", origin)
             await a.connection("db").publish([row])
         await store(a, sql, [2, 3], key_of=lambda number: str(number % 2))
         await store(b, sql, [4, 5], key_of=lambda number: str(number % 2))
@@ -173,11 +173,11 @@ async def test_a_delayed_message_that_waited_does_not_overtake(monkeypatch):
         due.extend(now + math.ceil(one.delay) for one in messages)  # as RabbitMQ
         return [None] * len(messages)
 
-    now, sender = 1000.0, delays.Delays(forward)
+    now, sender = 1000.0, delays.DelayAdjuster(forward)
     row = row_of(Outgoing(name="sold", body=b"", message_id="1", key="k", delay=60), "default")
     for pause in (0.2, 0.1, 0.6, 0.2, 3.7, 0.3, 30, 100):
         now += pause
-        await sender.send([row], [restored(row)])
+        await sender.send([row], [restore_message(row)])
     assert due == sorted(due)
     assert due[-2] < 1070
     assert due[-1] == now + 1, "the shortest delay"
@@ -195,15 +195,15 @@ async def test_a_delayed_message_does_not_overtake_across_a_restart(monkeypatch,
 
     now = 1000.0
     row = row_of(Outgoing(name="sold", body=b"", message_id="1", key="k", delay=60), "default")
-    await delays.Delays(forward).send([row], [restored(row)])
+    await delays.DelayAdjuster(forward).send([row], [restore_message(row)])
     now += waits
-    await delays.Delays(forward).send([row], [sent := restored(row)])
+    await delays.DelayAdjuster(forward).send([row], [sent := restore_message(row)])
     assert sent.delay == 60 or due[0] < due[1], "equal delays end in their order"
     assert due[1] <= max(1062.25, now + 0.001) + 1e-6
 
 
 async def test_an_overdue_message_stays_behind_a_delayed_one(url, sql, monkeypatch):
-    monkeypatch.setattr(delays, "_LEAD", 0.0)
+    monkeypatch.setattr(delays, "_LEAD_SECONDS", 0.0)
     seen = []
     worker = App(broker=PostgresBroker(url, auto_migrate=True))
 
@@ -221,14 +221,14 @@ async def test_an_overdue_message_stays_behind_a_delayed_one(url, sql, monkeypat
             async def forward(messages):
                 return await connection.publish(messages) or [None]
 
-            await delays.Delays(forward).send([row], [restored(row)])
+            await delays.DelayAdjuster(forward).send([row], [restore_message(row)])
     async with worker.running():
         await eventually(lambda: len(seen) == 2)
     assert seen == [1, 2]
 
 
 async def test_a_delay_runs_from_the_publish(url, sql, monkeypatch):
-    monkeypatch.setattr(delays, "_LEAD", -delays._PROMPT)  # saves the wait for the lead
+    monkeypatch.setattr(delays, "_LEAD_SECONDS", -delays._IGNORED_WAIT_SECONDS)  # saves the wait for the lead
     app = app_of(url, target := Target("a"))
     await store(app, sql, [1], delay=0.3)
     await store(app, sql, [2], delay=6000)
@@ -254,9 +254,9 @@ async def test_a_delay_runs_from_the_publish(url, sql, monkeypatch):
     ],
 )
 def test_spellings_of_a_broker(one, other, same):
-    addresses = spelt([one, other])
+    addresses = normalize_aliases([one, other])
     assert same_broker(*addresses) is same
-    assert spelt(addresses) == addresses, "a reported address can be used as an alias"
+    assert normalize_aliases(addresses) == addresses, "a reported address can be used as an alias"
     assert "secret" not in "".join(addresses)
 
 

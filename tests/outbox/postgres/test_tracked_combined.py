@@ -90,7 +90,7 @@ async def test_each_app_publishes_its_own_again_after_the_delay(url, sql):
 
 
 async def test_rows_of_the_first_version_are_sent_and_ended(database, sql):
-    await migrations.apply(sql, "streamfw", migrations.Part("tracked", TRACKED.migrations[:1]))
+    await migrations.apply(sql, "streamfw", migrations.MigrationSeries("tracked", TRACKED.migrations[:1]))
     headers = encode(Headers({"streamfw-tracked": "1", "streamfw-outbox-name": "sold"}))
     await sql.execute("insert into streamfw.tracked values ('id', 'default', now(), now(), null, $1, '7')", headers)
     tracked, seen = Tracked("db", ["sold"]), []

@@ -180,7 +180,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
     """A service that runs dead-letters it again at once."""
     await _dead(on, b"1", b"2")
     letters = await on.connection.dead_letters("q.dead")
-    monkeypatch.setattr("streamfw_postgres.admin.dead_letters._BATCH", 1)
+    monkeypatch.setattr("streamfw_postgres.admin.dead_letters._REQUEUE_BATCH_SIZE", 1)
     requeued = letters._requeued  # type: ignore[attr-defined]
 
     async def and_again(*args: object) -> object:
@@ -200,7 +200,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
 
 
 async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(depth, "_EVERY", 0.05)
+    monkeypatch.setattr(depth, "_INTERVAL_SECONDS", 0.05)
     go = asyncio.Event()
 
     @subscriber("q", prefetch=1)
@@ -225,7 +225,7 @@ async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeyp
 async def test_a_running_group_that_was_forgotten_comes_back(
     database: Postgres, form: Form, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_postgres.consume.queue_source._SEEN", 0.1)
+    monkeypatch.setattr("streamfw_postgres.consume.queue_source._SEEN_INTERVAL_SECONDS", 0.1)
     async with kit(database, poll=0.05, form=form) as on:
         await on.open("q", "other")
         source = await on.open("q", attempts=3)

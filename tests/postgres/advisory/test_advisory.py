@@ -8,7 +8,7 @@ from streamfw import App, Retry, subscriber
 from streamfw.errors import BrokerRefused, BuildError, LeaseLost
 from streamfw.outcome import RELEASE
 from streamfw_postgres import PostgresBroker, Queue
-from streamfw_postgres.schema.row_locks import TAKEN_LOCKS_SQL
+from streamfw_postgres.schema.row_locks import HELD_ADVISORY_LOCKS_SQL
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit, settle
 from tests.services.pgbouncer import pgbouncer
@@ -55,12 +55,12 @@ async def test_a_lock_in_another_database_takes_no_row(database, databases, requ
     request.addfinalizer(lambda: databases.drop(other))
     async with kit(database) as here, kit(other) as there:
         await there.sql.execute("select pg_advisory_lock(41)")
-        assert await there.sql.fetchval(f"select 41 in ({TAKEN_LOCKS_SQL})")
-        assert not await here.sql.fetchval(f"select 41 in ({TAKEN_LOCKS_SQL})")
+        assert await there.sql.fetchval(f"select 41 in ({HELD_ADVISORY_LOCKS_SQL})")
+        assert not await here.sql.fetchval(f"select 41 in ({HELD_ADVISORY_LOCKS_SQL})")
 
 
 async def test_locks_are_bounded(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.advisory.locks.MOST", 5)
+    monkeypatch.setattr("streamfw_postgres.advisory.locks.MAX_LOCKS", 5)
     async with kit(database, form="advisory", poll=60) as on:
         source = await on.open("q")
         await on.publish("q", *[b"%d" % number for number in range(8)])
@@ -91,7 +91,7 @@ async def test_a_running_unique_message_does_not_count_as_waiting(database, orde
 
 
 async def test_failing_keys_leave_room_for_others(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.advisory.locks.MOST", 16)
+    monkeypatch.setattr("streamfw_postgres.advisory.locks.MAX_LOCKS", 16)
     seen = []
 
     @subscriber(Queue("q", form="advisory"), ordered_by="key")

@@ -311,7 +311,7 @@ def test_the_inbox(run: Run, database: Postgres) -> None:
 
 
 def test_status_estimates_beyond_many_rows_and_says_so(run, database, monkeypatch):
-    monkeypatch.setattr("streamfw.cli.status._MANY_ROWS", 3)
+    monkeypatch.setattr("streamfw.cli.status._ESTIMATE_ABOVE_ROWS", 3)
     assert run("postgres", "migrate")[0] == 0
     execute(database, "select streamfw.register_group('orders', 'shop')")
     insert = "insert into streamfw.message (consumer, message_id, body) select 1, g, '' from generate_series(1, {}) g"
@@ -321,7 +321,7 @@ def test_status_estimates_beyond_many_rows_and_says_so(run, database, monkeypatc
     assert (exact["waiting"], error) == (3, "")
 
     execute(database, insert.format(1))
-    monkeypatch.setattr("streamfw_postgres.admin.queues.WAITING_SQL", "select 1 / 0")
+    monkeypatch.setattr("streamfw_postgres.admin.queues.EXACT_STATUS_SQL", "select 1 / 0")
     _, out, error = run("status", "--json")
     (estimated,) = json.loads(out)
     assert estimated["waiting"] == 4

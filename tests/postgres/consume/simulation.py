@@ -12,7 +12,7 @@ from streamfw_postgres.consume.polling import STANDS_BY, Poller
 from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.lease.batching import Batchers
 from streamfw_postgres.lease.source import LeaseSource
-from streamfw_postgres.publish.notifications import Wakes
+from streamfw_postgres.publish.notifications import WakeRegistry
 from streamfw_postgres.queue import OutboxQueue, Queue
 from tests.virtual_time import now
 
@@ -90,20 +90,20 @@ class Process:
         host.settings = Mock(schema="streamfw", poll=poll, max_body=1000)
         host.upkeep = Mock(next=lambda at, _: at + 3600, depth=AsyncMock(return_value=(0, 0, 0)))
         batchers = Batchers(host.sessions, "streamfw", self.poller, self.tasks)
-        batchers.plain.connection = self
-        batchers.plain.is_refused = not batches
+        batchers.unordered.connection = self
+        batchers.unordered.is_refused = not batches
         queue = OutboxQueue("q") if is_relay else Queue("q")
         self.source = LeaseSource(host, Subscription("q", "g", source=queue), 1, 3600, batchers)
-        self.source._messages._role = self
+        self.source._messages._connection = self
         self.candidate = Candidate()
         self.candidate.add(self.source, "")
-        self.wakes = Wakes()
+        self.wakes = WakeRegistry()
         self.wakes.add("q", self.source)
         self._statements = {
             SQL.tick: server.tick,
             SQL.claim: server.claim,
             SQL.settle_others: server.release,
-            batchers.plain._sql: server.batched,
+            batchers.unordered._sql: server.batched,
             self.poller._sql: server.poll,
             SQL.register_group: lambda *_: 1,
             SQL.usual_priority: lambda *_: False,
@@ -119,12 +119,12 @@ class Process:
     row = value = fetch
 
     async def consume(self):
-        await self.source.begin()
+        await self.source.start()
         while True:
-            self.source.settled([row.id for row in await self.source.fetch(5, 10**6)])
+            self.source.record_committed([row.id for row in await self.source.fetch(5, 10**6)])
 
     def hear(self, payload):
         if payload == "p=":
-            self.poller.burst_began()
+            self.poller.start_burst()
         else:
-            self.wakes.heard(payload, self.candidate.asleep)
+            self.wakes.on_notification(payload, self.candidate.standby_sources)

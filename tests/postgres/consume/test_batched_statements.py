@@ -11,7 +11,13 @@ from streamfw.brokerkit.leases.rows import Claim
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
 from streamfw_postgres.consume.claim_requests import ClaimRequest
-from streamfw_postgres.lease.batching import LINGER, LONG_WALK, STUCK, BatchedQueue, StatementBatcher
+from streamfw_postgres.lease.batching import (
+    LONG_SCAN_PAGES,
+    MAX_ACK_DELAY,
+    STUCK_SECONDS,
+    BatchedQueue,
+    StatementBatcher,
+)
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.postgres.fakes import caused, locked
 from tests.virtual_time import about, in_virtual_time, moment, now, started
@@ -44,7 +50,7 @@ class Server:
 
     def ack(self, *ids):
         return asyncio.create_task(
-            self.batcher.finish([SimpleNamespace(id=one, claim=Claim(7, 0)) for one in ids], (8, 9))
+            self.batcher.acknowledge([SimpleNamespace(id=one, claim=Claim(7, 0)) for one in ids], (8, 9))
         )
 
 
@@ -69,7 +75,12 @@ async def test_each_caller_gets_its_part_of_one_statement(keyed, last):
 @in_virtual_time
 async def test_acknowledgements_wait_briefly_for_a_claim(keyed):
     server = Server(keyed)
-    for event, wait in [(list, LINGER), (server.batcher.hurry, 0.01), (lambda: server.claim(1), 0.01), (list, LINGER)]:
+    for event, wait in [
+        (list, MAX_ACK_DELAY),
+        (server.batcher.flush_acks, 0.01),
+        (lambda: server.claim(1), 0.01),
+        (list, MAX_ACK_DELAY),
+    ]:
         began = now()
         first = server.ack(2)
         await asyncio.sleep(0.01)
@@ -101,7 +112,7 @@ async def test_nobody_waits_behind_a_stuck_statement():
         stuck = await started(server.claim(1))
         for _ in range(2):
             assert await asyncio.gather(server.claim(2), server.ack(2)) == [None, None]
-            assert now() - began == about(STUCK)
+            assert now() - began == about(STUCK_SECONDS)
         assert await stuck == answer(1)
     assert len(server.sent) == 4
 
@@ -154,10 +165,10 @@ async def test_members_that_divide_the_keys_leave_time_to_each_other(keyed, rest
 async def test_a_queue_with_many_dead_rows_claims_alone_for_a_while():
     server = Server()
     queue = BatchedQueue(server.batcher)
-    for server.pages, rows in ((None, None), (LONG_WALK, answer(1)[0]), (50, answer(1)[0])):
+    for server.pages, rows in ((None, None), (LONG_SCAN_PAGES, answer(1)[0]), (50, answer(1)[0])):
         assert queue.is_open
         assert await queue.claim(request(1)) == rows
-    assert queue.answers == 2
+    assert queue.claim_count == 2
     for is_open in (False, True):
         await asyncio.sleep(6)
         assert queue.is_open is is_open

@@ -9,8 +9,8 @@ import pytest
 
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
 from streamfw_postgres.consume.claim_requests import ClaimRequest
-from streamfw_postgres.consume.keyed_claims import FEW, MANY, KeyedClaims
-from streamfw_postgres.consume.keyed_starts import KeyedStarts
+from streamfw_postgres.consume.keyed_claims import COOL_KEY_ROWS, HOT_KEY_ROWS, KeyedClaims
+from streamfw_postgres.consume.keyed_starts import KeyedCursors
 from streamfw_postgres.schema.fair import FIRST_TURN
 from tests.postgres.fakes import session, values_of
 from tests.virtual_time import block, in_virtual_time, now, started
@@ -45,7 +45,7 @@ async def test_a_tick_tells_the_turn_of_a_fair_queue_and_restarts_an_old_empty_o
     claimer = source_on(role)._claimer
     await claimer.claim(1, 10**8)
     for _ in range(2):
-        await claimer.ticked((ready, ready, 0, None, False, FIRST_TURN))
+        await claimer.apply_tick((ready, ready, 0, None, False, FIRST_TURN))
     assert role.fetch.mock_calls[1:] == [
         call(SQL.move_turn, 1, FIRST_TURN + turns),
         *[call(SQL.restart_turns, 1)] * restarts,
@@ -73,10 +73,10 @@ async def test_a_source_without_a_backlog_claims_in_the_shared_statement(batches
 async def test_open_rows_are_lost_with_the_keys_but_not_with_the_permits(left, keyed, is_lost):
     source = source_on(session(fetch=[[record(1)]]))
     (row,) = (await source._claimer.claim(1, 10**8)).deliveries
-    source._keyed = keyed
+    source._owns_keys = keyed
     source._shards = Mock(until=now() + left)
-    source._lose_what_lapsed()
-    assert (row.lost, source._shards.lose.called) == (is_lost, left < 0)
+    source._check_leases()
+    assert (row.lost, source._shards.lose_all.called) == (is_lost, left < 0)
 
 
 class Keyed:
@@ -84,13 +84,13 @@ class Keyed:
         self.role = session(fetch=None, count=None)
         self.out = OpenRows()
         self.shards = Mock(member=(1, 7), token=7, claimable=1)
-        self.claims = KeyedClaims(self.role, SQL, self.out, KeyedStarts(), self.shards)
+        self.claims = KeyedClaims(self.role, SQL, self.out, KeyedCursors(), self.shards)
 
     async def claim(self, spared=(), batched=None, **found):
         """Ask for two rows, of which the server has one."""
         survey = {"member": True, "snapshot": "", "arrived": [], "skipped": []} | found
         self.role.fetch.return_value = [record(1), [None] * 5 + [json.dumps(survey)]]
-        return await self.claims.rows(ClaimRequest(1, 2, 3, 4, 5), dict(spared), batched)
+        return await self.claims.claim_rows(ClaimRequest(1, 2, 3, 4, 5), dict(spared), batched)
 
     async def passed(self, **options):
         await self.claim(**options)
@@ -100,17 +100,22 @@ class Keyed:
 @in_virtual_time
 async def test_claims_pass_over_keys_that_are_hot_locked_or_still_at_work():
     keyed = Keyed()
-    for count, passed in ((MANY - 1, set()), (MANY, {"hot"}), (FEW, {"hot"}), (FEW - 1, set())):
+    for count, passed in (
+        (HOT_KEY_ROWS - 1, set()),
+        (HOT_KEY_ROWS, {"hot"}),
+        (COOL_KEY_ROWS, {"hot"}),
+        (COOL_KEY_ROWS - 1, set()),
+    ):
         keyed.out.rows = {
             number: SimpleNamespace(key=key, claim=Claim(1, 0)) for number, key in enumerate(["hot", None] * count)
         }
-        assert keyed.claims.cooled is (count < FEW)
+        assert keyed.claims.has_cooled_key is (count < COOL_KEY_ROWS)
         assert await keyed.passed() == passed
     assert await keyed.claim(skipped=[(0, 2, "locked")]) == ([record(1)], True)
     assert await keyed.passed(spared={8: "lost", 9: None}, batched=Mock(claim=None)) == {"locked", "lost"}
-    assert await keyed.claims.ticked([])
+    assert await keyed.claims.apply_tick([])
     assert await keyed.passed() == set()
-    assert [await keyed.claims.ticked([], newest) for newest in (9, None, 9, 10)] == [True, False, False, True]
+    assert [await keyed.claims.apply_tick([], newest) for newest in (9, None, 9, 10)] == [True, False, False, True]
 
 
 @in_virtual_time
@@ -131,5 +136,5 @@ async def test_holds_end_again_when_claims_have_reached_the_end_or_after_ten_sec
         block(seconds)
         if claims:
             await keyed.claim()
-        assert await keyed.claims.ticked([], hold_over=True)
+        assert await keyed.claims.apply_tick([], has_expired_hold=True)
         assert keyed.role.count.await_count == ended

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from streamfw_postgres.consume.timing import ClaimTiming
+from streamfw_postgres.consume.timing import QueueTiming
 from tests.virtual_time import VirtualLoop, now
 
 from .simulation import ROUND_TRIP, Process, Row, Server
@@ -78,7 +78,7 @@ class Service:
         leader = self.chance.choice([*self.processes, None])
         for process in self.processes:
             process.runs.set()
-            process.candidate.seen(leader not in (None, process), has_others=len(self.processes) > 1)
+            process.candidate.record_election(leader not in (None, process), has_others=len(self.processes) > 1)
         if self.freezes and leader is not None:
             leader.runs.clear()
 
@@ -127,10 +127,10 @@ def test_a_message_with_a_notification_waits_for_no_poll():
 
 def test_a_poll_is_repeated_if_a_claim_may_have_taken_its_rows():
     poller = Mock()
-    timing = ClaimTiming(poller, clock=Mock(), changed=Mock())
-    timing.claim_began(2.0)
-    timing.claim_ended(some=False, last=False)
-    timing.polled(ready=True, needs_tick=False, sent=1.0, can_batch=True, is_claiming=False)
+    timing = QueueTiming(poller, clock=Mock(), on_change=Mock())
+    timing.record_claim_start(2.0)
+    timing.record_claim_result(found_rows=False, is_last=False)
+    timing.on_poll_result(has_ready_rows=True, needs_tick=False, sent_at=1.0, can_batch=True, is_claiming=False)
     assert (timing.claim_is_due, poller.again.call_count) == (False, 1)
-    timing.polled(ready=True, needs_tick=False, sent=3.0, can_batch=True, is_claiming=False)
+    timing.on_poll_result(has_ready_rows=True, needs_tick=False, sent_at=3.0, can_batch=True, is_claiming=False)
     assert (timing.claim_is_due, poller.again.call_count) == (True, 1)

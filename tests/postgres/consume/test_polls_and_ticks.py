@@ -9,29 +9,31 @@ import pytest
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_postgres.consume.depth import DepthGauge
-from streamfw_postgres.consume.late_claims import ClaimDeadlines, one_in_time
-from streamfw_postgres.consume.neighbours import Neighbours
-from streamfw_postgres.consume.polling import STANDS_BY, Poll, Poller
-from streamfw_postgres.consume.ticks import Ticks
-from streamfw_postgres.consume.timing import BURST, SPACING, ClaimTiming, Ticked
+from streamfw_postgres.consume.late_claims import ClaimDeadlines, one_unless_late_sql
+from streamfw_postgres.consume.neighbours import NeighbourCheck
+from streamfw_postgres.consume.polling import STANDS_BY, Poller, PollRequest
+from streamfw_postgres.consume.ticks import QueueScanner
+from streamfw_postgres.consume.timing import BURST_SECONDS, RELAY_SPACING_SECONDS, QueueTiming, TickFindings
 from tests.postgres.fakes import session, values_of
 from tests.virtual_time import about, block, in_virtual_time, moment, now
 
-NOTHING = Ticked(False, False, False, None, False, True)
+NOTHING = TickFindings(False, False, False, None, False, True)
 
 
 def polling(*shards):
     role = session(fetch=None)
     role.fetch.return_value = []
     poller = Poller(role, "streamfw", 10, Supervisor())
-    sources = [Mock(**{"to_poll.return_value": Poll(1, own, False), "polled.return_value": True}) for own in shards]
+    sources = [
+        Mock(**{"to_poll.return_value": PollRequest(1, own, False), "polled.return_value": True}) for own in shards
+    ]
     for source in sources:
         poller.add(source)
     return poller, role.fetch, sources
 
 
 def timing_of(in_burst=False, is_relay=False):
-    return ClaimTiming(Mock(poll=10, next_at=now() + 7, burst_at=now(), in_burst=in_burst), now, Mock(), is_relay)
+    return QueueTiming(Mock(poll=10, next_at=now() + 7, burst_at=now(), in_burst=in_burst), now, Mock(), is_relay)
 
 
 @in_virtual_time
@@ -40,7 +42,7 @@ async def test_the_polls_of_a_burst_follow_each_other_while_they_find_news():
     fetch.return_value = [(0, True, False), (1, True, False)]
     await asyncio.sleep(14)
     assert fetch.await_count == 1
-    poller.burst_began()
+    poller.start_burst()
     await asyncio.sleep(0.2)
     assert poller.finds_much
     assert 90 < fetch.await_count < 110
@@ -61,9 +63,9 @@ async def test_the_polls_of_a_burst_follow_each_other_while_they_find_news():
 @in_virtual_time
 async def test_extra_polls_leave_most_of_the_time_to_the_server_and_to_other_members(shards, took, polls):
     poller, fetch, _ = polling(*shards)
-    poller._connection.took = took
+    poller._connection.last_duration = took
     for _ in range(100):
-        poller.soon()
+        poller.poll_soon()
         await asyncio.sleep(0.01)
     assert fetch.await_count in (polls, polls + 1)
 
@@ -78,11 +80,14 @@ async def test_each_source_learns_of_a_failed_or_slow_poll():
 
     began = now()
     for fetch.side_effect in (BrokerUnavailable("away"), slow, None):
-        poller.soon()
+        poller.poll_soon()
         await asyncio.sleep(1)
     for source in sources:
-        assert source.waited.mock_calls == [call(about(began), answered=False), call(about(began + 1), answered=True)]
-        source.polled.assert_called_once_with(ready=False, needs_tick=True, sent=about(began))
+        assert source.record_shared_request.mock_calls == [
+            call(about(began), answered=False),
+            call(about(began + 1), answered=True),
+        ]
+        source.on_poll_result.assert_called_once_with(ready=False, needs_tick=True, sent=about(began))
     assert closed.mock_calls == []
 
 
@@ -103,7 +108,7 @@ async def test_each_source_learns_of_a_failed_or_slow_poll():
 @in_virtual_time
 async def test_what_follows_a_tick(found, pause, claims):
     timing = timing_of()
-    is_empty = timing.tick_ended(timing.begin_tick(), NOTHING._replace(**found), took=1, may_idle=True)
+    is_empty = timing.tick_ended(timing.start_tick(), NOTHING._replace(**found), duration=1, may_idle=True)
     assert (timing.tick_at - now(), timing.claim_is_due) == (pause, claims)
     assert is_empty is timing.is_caught_up is not claims
     assert timing.is_idle is (pause == math.inf)
@@ -114,9 +119,9 @@ async def test_what_follows_a_tick(found, pause, claims):
 @in_virtual_time
 async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should_claim, is_paused):
     timing = timing_of()
-    timing.claim_began(now())
+    timing.record_claim_start(now())
     found = NOTHING._replace(should_claim=should_claim, is_paused=is_paused)
-    timing.tick_ended(timing.begin_tick(), found, took=0, may_idle=False)
+    timing.tick_ended(timing.start_tick(), found, duration=0, may_idle=False)
     assert (timing.wants_claim, timing.is_paused) == (should_claim, is_paused)
 
 
@@ -126,8 +131,8 @@ async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should
         ("empty", {"rows": 0}, False, math.inf),
         ("empty", {"rows": 0, "skipped_rows": True}, True, 0.02),
         ("steady", {}, False, math.inf),
-        ("steady", {"is_notified": False}, False, 2 * BURST),
-        ("draining", {}, False, 2 * BURST),
+        ("steady", {"is_notified": False}, False, 2 * BURST_SECONDS),
+        ("draining", {}, False, 2 * BURST_SECONDS),
         ("backlog", {"rows": 0}, True, 7),
         ("backlog", {"was_full": True, "skipped_rows": True}, True, 7),
     ],
@@ -135,7 +140,7 @@ async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should
 @in_virtual_time
 async def test_what_follows_a_claim_in_a_burst(load, changes, claims, tick):
     timing = timing_of(in_burst=True)
-    timing.tick_ended(timing.begin_tick(), NOTHING, 0, may_idle=True)
+    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_idle=True)
     timing.load = load
     timing.plan_next_claim(**{"rows": 2, "was_full": False, "skipped_rows": False, "is_notified": True} | changes)
     assert (timing.claim_is_due, timing.tick_at - now()) == (claims, about(tick))
@@ -155,11 +160,11 @@ async def test_what_follows_a_claim_in_a_burst(load, changes, claims, tick):
 @in_virtual_time
 async def test_what_follows_a_poll(in_burst, ready, needs_tick, has_claimed, claims, tick):
     timing = timing_of(in_burst)
-    timing.tick_ended(timing.begin_tick(), NOTHING, 0, may_idle=True)
-    timing.claim_began(now() + (1 if has_claimed else -1))
-    timing.claim_ended(some=True, last=True)
+    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_idle=True)
+    timing.record_claim_start(now() + (1 if has_claimed else -1))
+    timing.record_claim_result(found_rows=True, is_last=True)
     for is_news in (claims and not needs_tick, False):
-        assert timing.polled(ready, needs_tick, now(), can_batch=True, is_claiming=False) is is_news
+        assert timing.on_poll_result(ready, needs_tick, now(), can_batch=True, is_claiming=False) is is_news
         assert (timing.claim_is_due, timing.tick_at - now()) == (claims, about(tick))
 
 
@@ -174,33 +179,33 @@ async def test_only_a_busy_relay_without_a_backlog_spaces_its_claims(is_relay):
         (0.02, 5, False, False),
     ]:
         block(gap)
-        timing.claim_began(now())
-        timing.claim_ended(True, last)
+        timing.record_claim_start(now())
+        timing.record_claim_result(True, last)
         timing.plan_next_claim(rows, not last, False, True)
-        assert max(0, timing.spaced_until - now()) == about(SPACING if waits and is_relay else 0)
+        assert max(0, timing.no_claim_before - now()) == about(RELAY_SPACING_SECONDS if waits and is_relay else 0)
 
 
 @in_virtual_time
 async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 0.02)
+    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 0.02)
     claimer = session(
         look=lambda *other: NOTHING._replace(should_claim=bool(other)), due=lambda: NOTHING, ticked=lambda row: row
     )
-    claimer.has_open_rows = False
+    claimer.has_rows_in_flight = False
     background = Mock(took=0.25)
     timing = timing_of()
     answered = Mock()
-    ticks = Ticks(claimer, timing, 1, background, answered, Supervisor())
+    ticks = QueueScanner(claimer, timing, 1, background, answered, Supervisor())
 
     async def tick(after):
         await asyncio.sleep(after)
-        timing.claim_began(now())
-        timing.locks_lost()
-        await ticks.send_if_due()
+        timing.record_claim_start(now())
+        timing.tick_now()
+        await ticks.tick_if_due()
         await moment()
         return answered.call_count, timing.claim_is_due
 
-    for claimer.took in (0.03, 0.03, 0, 0.03, 0.03, 0.03):
+    for claimer.last_duration in (0.03, 0.03, 0, 0.03, 0.03, 0.03):
         assert ticks.scans_quickly
         await tick(1)
         assert timing.is_idle is ticks.scans_quickly
@@ -218,10 +223,10 @@ async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monke
     await tick(1)
     assert ticks.scans_quickly
 
-    claimer.look.side_effect = BrokerUnavailable("away")
+    claimer.scan.side_effect = BrokerUnavailable("away")
     with pytest.raises(BrokerUnavailable):
         await tick(1)
-    assert timing.begin_tick() is not None
+    assert timing.start_tick() is not None
 
 
 @pytest.mark.parametrize(("ahead", "delay", "rows"), [(0, 9, ["row"]), (0, 11, []), (100, 0, ["row"]), (100, 11, [])])
@@ -230,26 +235,26 @@ async def test_a_late_claim_takes_nothing_whatever_the_clock_of_the_server(ahead
     async def fetch(_sql, deadline):
         await asyncio.sleep(delay)
         if now() + ahead >= deadline:
-            raise BrokerRefused(one_in_time(""))
+            raise BrokerRefused(one_unless_late_sql(""))
         return ["row"]
 
     deadlines = ClaimDeadlines(session(fetch=fetch, value=lambda _: now() + ahead), 20)
     began = now()
     assert await deadlines.fetch("") == rows
-    assert (now() - began, deadlines.ahead) == about((delay, ahead + 10))
+    assert (now() - began, deadlines.deadline_offset) == about((delay, ahead + 10))
 
 
 @in_virtual_time
 async def test_a_source_looks_for_neighbours_once_a_second_and_locks_once():
     role = session(row=[(True, None, 77), BrokerUnavailable("away")], fetch=None)
-    neighbours = Neighbours(role, Mock())
-    await neighbours.leave()
-    assert not neighbours.exist
+    neighbours = NeighbourCheck(role, Mock())
+    await neighbours.unlock()
+    assert not neighbours.has_neighbours
     for exist in (True, True, False):
-        await neighbours.look(5)
-        assert neighbours.exist is exist
+        await neighbours.check(5)
+        assert neighbours.has_neighbours is exist
         block(0.6)
-    await neighbours.leave()
+    await neighbours.unlock()
     assert values_of(role.row) == [(5, 0), (5, 77)]
     assert values_of(role.fetch) == [(5,)]
 
@@ -257,15 +262,15 @@ async def test_a_source_looks_for_neighbours_once_a_second_and_locks_once():
 @in_virtual_time
 async def test_the_depth_is_measured_only_while_it_is_read():
     upkeep = session(depth=None)
-    upkeep.next = lambda at, period: at + period
+    upkeep.next_aligned_time = lambda at, period: at + period
     gauge = DepthGauge(upkeep, Supervisor())
     gauge.start()
     for oldest in (None, 3.0):
-        upkeep.depth.reset_mock()
-        upkeep.depth.return_value = 1, 2, oldest
+        upkeep.measure_depth.reset_mock()
+        upkeep.measure_depth.return_value = 1, 2, oldest
         await asyncio.sleep(60)
         gauge.read()
         await asyncio.sleep(6)
-        assert upkeep.depth.await_count == 1
+        assert upkeep.measure_depth.await_count == 1
         assert gauge.read() == {"waiting": 1, "delayed": 2, "oldest_seconds": oldest or 0}
         await asyncio.sleep(1000)

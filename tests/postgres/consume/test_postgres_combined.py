@@ -32,7 +32,7 @@ async def on(database, monkeypatch):
     """No poll comes, the traffic counts as dense, and acknowledgements wait for the next claim."""
     for name in ("LINGER", "DENSE", "STUCK"):
         monkeypatch.setattr(batching, name, 3600)
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 3600)
+    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 3600)
     async with kit(database, poll=60, lease=3600) as made:
         yield made
 
@@ -60,7 +60,7 @@ async def arrive(on, sources, body, key="k"):
 
 async def acknowledging(on, sources, claimed):
     acks = asyncio.gather(*map(ack, sources, claimed))
-    await eventually(lambda: len(sources[0]._batched.batcher._acks) == len(sources))
+    await eventually(lambda: len(sources[0]._batched.batcher._pending_acks) == len(sources))
     return acks
 
 
@@ -74,7 +74,7 @@ async def test_a_poll_and_one_statement_serve_all_queues(on, order):
 
     fetches = asyncio.gather(*map(fetch, sources))
     await on.sql.execute(SILENT, b"2", "k")
-    on.connection.poller.soon()
+    on.connection.poller.poll_soon()
     assert [bodies(got) for got in await fetches] == [[b"2"]] * 5
     assert await acks == [()] * 5
     assert (on.connection.sessions.statements - before, await on.count()) == (3, 5)
@@ -113,10 +113,10 @@ async def test_a_row_that_cannot_be_claimed_keeps_no_polls_going(on):
     async with on.sql.transaction():
         await on.sql.execute("select from streamfw.message for update")
         before = on.connection.sessions.statements
-        on.connection.poller.burst_began()
+        on.connection.poller.start_burst()
         await asyncio.sleep(0.5)
         assert on.connection.sessions.statements - before <= 12  # a poll and a claim for each pause
-    on.connection.poller.soon()
+    on.connection.poller.poll_soon()
     assert bodies(*await fetches) == [b"1"]
 
 
@@ -137,14 +137,14 @@ async def test_a_stuck_statement_holds_up_no_other_queue(on, monkeypatch):
     await eventually(lambda: all(source._timing.is_caught_up and source._timing.is_idle for source in sources))
     await on.sql.execute(WAITING)
     await on.sql.execute(SILENT, b"1", "k")
-    monkeypatch.setattr(batching, "STUCK", 0.05)
-    sources[0]._batched.batcher._look_at_statement()  # its timer may be set for the fixture's hour
+    monkeypatch.setattr(batching, "STUCK_SECONDS", 0.05)
+    sources[0]._batched.batcher._check_for_stuck_statement()  # its timer may be set for the fixture's hour
     sources[0].wake()
     await eventually(lambda: on.sql.fetchval(IS_SLEEPING))
-    before = sources[1]._batched.answers
+    before = sources[1]._batched.claim_count
     sources[1].wake()
     assert bodies(await other) == [b"1"]
-    assert (stuck.done(), sources[1]._batched.answers) == (False, before)
+    assert (stuck.done(), sources[1]._batched.claim_count) == (False, before)
     await on.sql.execute("insert into gate default values")
     assert bodies(await stuck) == [b"1"]
 
@@ -177,13 +177,13 @@ async def test_a_former_member_claims_and_acknowledges_nothing(on):
     await on.sql.execute(SILENT, b"2", "k")
     batcher, (consumer, member) = source._batched.batcher, source._shards.member
     asked = ClaimRequest(consumer, 10, 1, 30, 100, (), source._shards.claimable, member)
-    assert await asyncio.gather(batcher.finish(rows, (consumer, member)), batcher.claim(asked)) == [0, None]
+    assert await asyncio.gather(batcher.acknowledge(rows, (consumer, member)), batcher.claim(asked)) == [0, None]
     assert [row[0] for row in await on.rows("attempt")] == [1, 0]
 
 
 @pytest.mark.parametrize(("dead", "with_snapshot"), [(15000, False), (1000, True)])
 async def test_a_queue_with_many_dead_rows_claims_alone(on, database, monkeypatch, dead, with_snapshot):
-    monkeypatch.setattr(batching, "_ALONE_PER_PAGE", 3600)
+    monkeypatch.setattr(batching, "_ALONE_SECONDS_PER_PAGE", 3600)
     sources, fetches = await waiting(on, 2, None)
     reader = await database.connect()
     if with_snapshot:
@@ -195,10 +195,10 @@ async def test_a_queue_with_many_dead_rows_claims_alone(on, database, monkeypatc
     await arrive(on, sources, b"1")
     await fetches
     await reader.close()
-    first, second = (source._batched.answers for source in sources)
+    first, second = (source._batched.claim_count for source in sources)
     await arrive(on, sources, b"2")
     assert [bodies(await fetch(source)) for source in sources] == [[b"2"]] * 2
-    assert [source._batched.answers for source in sources] == [first, second + 1]
+    assert [source._batched.claim_count for source in sources] == [first, second + 1]
 
 
 async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(database):
@@ -207,10 +207,10 @@ async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(databas
         sources, fetches = await waiting(on, 1, None)
         await arrive(on, sources, b"1")
         await fetches
-        before = sources[0]._batched.answers
+        before = sources[0]._batched.claim_count
         await arrive(on, sources, b"2")
         assert bodies(await fetch(sources[0])) == [b"2"]
-        assert sources[0]._batched.answers == before
+        assert sources[0]._batched.claim_count == before
 
 
 async def test_refused_counters_cause_one_warning(on, database, caplog):

@@ -17,7 +17,7 @@ from streamfw.outcome import ACK
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.sessions.database import Database
-from streamfw_postgres.settings import Settings, parsed
+from streamfw_postgres.settings import Settings, parse_settings
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import OwnPostgres, Postgres
@@ -50,16 +50,16 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
         got = await fetch(source)
         async with source.transaction(got):
             pass  # a pooled connection exists
-        assert on.connection._waking.listener is not None
-        await on.connection._waking.listener.listening.wait()
-        await source._upkeep.role.fetch("select")
-        await source._settles.fetch("select")
+        assert on.connection._wakeups.listener is not None
+        await on.connection._wakeups.listener.listening.wait()
+        await source._maintenance.connection.fetch("select")
+        await source._settle_connection.fetch("select")
         pid = {
-            "renews": source._upkeep.role.pid,
-            "claims": source._claims.pid,
-            "settles": source._settles.pid,
+            "renews": source._maintenance.connection.pid,
+            "claims": source._claim_connection.pid,
+            "settles": source._settle_connection.pid,
             "publishes": on.connection.publishing.pid,
-            "listener": on.connection._waking.listener._role.pid,
+            "listener": on.connection._wakeups.listener._connection.pid,
         }.get(role)
         if pid is None:
             pid = await on.sql.fetchval(
@@ -72,8 +72,8 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
         more = await _again(source, lambda: fetch(source))
         async with source.transaction(more[:1]) as unit:
             await unit.finish(ACK)
-        await eventually(lambda: on.connection._waking.listener and on.connection._waking.listener.listening.is_set())
-        assert on.connection._waking.listener._role.pid != (pid if role == "listener" else 0)
+        await eventually(lambda: on.connection._wakeups.listener and on.connection._wakeups.listener.listening.is_set())
+        assert on.connection._wakeups.listener._connection.pid != (pid if role == "listener" else 0)
 
 
 async def _published(on: Kit) -> bool:
@@ -283,9 +283,9 @@ def test_a_wrong_option_is_named(options: dict[str, Any]) -> None:
 
 def test_options_stand_in_the_url_too() -> None:
     url = "postgres://joan:p@h/shop?pool_size=3&sslmode=require&form=rowlock"
-    settings = parsed(url, pool_size=4, lease=None)
+    settings = parse_settings(url, pool_size=4, lease=None)
     assert settings == Settings(dsn="postgres://joan:p@h/shop?sslmode=require", form="rowlock", pool_size=4)
-    assert parsed("postgres+embedded://var/db?poll=0.1").dsn == "postgres+embedded://var/db"
+    assert parse_settings("postgres+embedded://var/db?poll=0.1").dsn == "postgres+embedded://var/db"
     assert "joan" not in repr(settings)
 
 
@@ -310,7 +310,7 @@ def test_a_wrong_option_in_the_url_is_named(query: str, said: str) -> None:
 
 async def test_settings_of_the_server_in_the_url_reach_it(database: Postgres) -> None:
     url = f"{database.dsn}&options=-c%20work_mem%3D1234kB"
-    connection = await Database(parsed(url).dsn, 5.0).connect("testing", {})
+    connection = await Database(parse_settings(url).dsn, 5.0).connect("testing", {})
     try:
         assert await connection.fetchval("show work_mem") == "1234kB"
     finally:
@@ -346,7 +346,7 @@ async def test_a_statement_timeout_of_the_server_does_not_hurt(database: Postgre
 
 
 def test_a_driver_error_of_each_kind_is_translated() -> None:
-    from streamfw_postgres.errors import translated
+    from streamfw_postgres.errors import translate_error
 
     transient = [
         asyncpg.AdminShutdownError(""),
@@ -369,5 +369,5 @@ def test_a_driver_error_of_each_kind_is_translated() -> None:
         asyncpg.InsufficientPrivilegeError(""),
         asyncpg.PostgresSyntaxError(""),
     ]
-    assert [e for e in transient if not translated(e, "x").transient] == []
-    assert [e for e in terminal if translated(e, "x").transient] == []
+    assert [e for e in transient if not translate_error(e, "x").transient] == []
+    assert [e for e in terminal if translate_error(e, "x").transient] == []

@@ -57,7 +57,7 @@ async def test_a_member_that_closed_during_an_outage_leaves_after_it(on, monkeyp
         raise BrokerUnavailable("away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(on.connection.upkeep, "leave", away)
+        patch.setattr(on.connection.upkeep, "remove_member", away)
         await first.close()
         second = await _limited(on)
         await eventually(lambda: second._shards.token)
@@ -71,7 +71,7 @@ async def test_a_cancelled_close_does_not_wait_for_a_silent_server(on, monkeypat
         closing.cancel()
         await asyncio.sleep(0)
 
-    monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSING", 0.2)
+    monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSE_TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(source, "_give_back", interrupted)
     monkeypatch.setattr(source, "_disconnect", asyncio.Event().wait)
     closing = asyncio.create_task(source.close())

@@ -58,12 +58,12 @@ async def test_a_late_commit_is_not_overtaken(database, late, fair):
 async def test_a_claim_finds_a_late_commit_without_a_tick(database, late, fair):
     async with kit(database, poll=60) as on:
         source = await on.open("q", source=Queue("q", fair=fair), ordered_by="key")
-        source._batched.stay_alone(3600)  # a combined claim reads the queue from its beginning
+        source._batched.suspend_batching(3600)  # a combined claim reads the queue from its beginning
         async with late.transaction():
             await send(late, "a", 1)
             await send(on.sql, "b", *range(10))
             await handled(source, 4, at_once=2)
-            source._timing.tick_at = source._timing._earliest_tick = math.inf
+            source._timing.tick_at = source._timing._earliest_tick_at = math.inf
             await handled(source, 6, at_once=2)
         await send(on.sql, "a", 2)
         assert await handled(source, 2, at_once=1) == [b"a 1", b"a 2"]
@@ -89,7 +89,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
     sent, found, out, slow = dict.fromkeys("abcdef", 0), [], [], None
     async with kit(database, poll=0.05) as on:
         source = await on.open("q", source=Queue("q", fair=fair), ordered_by="key")
-        await eventually(lambda: source._shards.ready)
+        await eventually(lambda: source._shards.may_claim)
         for _ in range(120):
             key, count = chance.choice("abcdef"), chance.choice((1, 2, 70))
             if key == slow:
@@ -100,7 +100,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
                 slow = key
             await send(late if key == slow else on.sql, key, *range(sent[key], sent[key] + count))
             sent[key] += count
-            await source._ticks.send_if_due()
+            await source._scanner.tick_if_due()
             some = (await source._claim(chance.choice((1, 30, 90)), 10**8)).deliveries
             found += bodies(some)
             done = chance.choice("abcdefgh")
@@ -121,7 +121,7 @@ async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(data
             await send(on.sql, "a", *range(50))
             source.wake()
             await handled(source, 50)
-            source._timing.tick_at = source._timing._earliest_tick = math.inf
+            source._timing.tick_at = source._timing._earliest_tick_at = math.inf
             source._timing.is_idle = False
         await on.flush_statistics()
         reads = "select idx_tup_read from pg_stat_user_indexes where indexrelname = $1"
@@ -250,7 +250,7 @@ async def test_more_retries_than_the_process_holds_stop_no_other_key(database, k
 
 @pytest.mark.usefixtures("unmigrated")
 async def test_rows_and_rights_of_version_5_survive_the_migration(database, late):
-    await migrations.apply(late, "streamfw", migrations.Part("queues", QUEUES.migrations[:5]), 1)
+    await migrations.apply(late, "streamfw", migrations.MigrationSeries("queues", QUEUES.migrations[:5]), 1)
     await late.execute(
         "grant all on streamfw.member to public; select streamfw.register_group('q', 'g'); "
         "update streamfw.consumer set usual_priority = fair_time; "

@@ -57,26 +57,26 @@ async def test_a_row_that_commits_late_below_the_hint_is_seen_by_the_next_tick(o
     late = await on.sql.fetchval("select nextval(pg_get_serial_sequence('streamfw.message', 'id'))")
     await on.connection.publish([outgoing("q", b"early") for _ in range(40)])
     assert len(await fetch(source, 10)) == 10  # a full claim: the hint is the newest
-    source._timing.tick_at = source._timing._earliest_tick = math.inf  # none comes, however busy the machine is
+    source._timing.tick_at = source._timing._earliest_tick_at = math.inf  # none comes, however busy the machine is
     await on.sql.execute(
         "insert into streamfw.message (id, consumer, message_id, body) overriding system value "
         "select $1, id, 'late', 'late' from streamfw.consumer",
         late,
     )
     assert b"late" not in bodies(await fetch(source, 10))
-    source._timing.tick_at = source._timing._earliest_tick = 0.0  # a second later
+    source._timing.tick_at = source._timing._earliest_tick_at = 0.0  # a second later
     assert bodies(await fetch(source, 1)) == [b"late"]
 
 
 async def test_in_a_queue_that_is_nearly_empty_a_late_row_is_seen_at_once(
     on: Kit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_postgres.consume.range_starts._LAG", 60.0)  # however slow the machine is
+    monkeypatch.setattr("streamfw_postgres.consume.range_starts._LAG_SECONDS", 60.0)  # however slow the machine is
     source = await on.open("q")
     late = await on.sql.fetchval("select nextval(pg_get_serial_sequence('streamfw.message', 'id'))")
     await on.publish("q", b"1")
     await ack(source, await fetch(source))
-    source._timing.tick_at = source._timing._earliest_tick = math.inf  # none comes, however busy the machine is
+    source._timing.tick_at = source._timing._earliest_tick_at = math.inf  # none comes, however busy the machine is
     await on.sql.execute(
         "insert into streamfw.message (id, consumer, message_id, body) overriding system value "
         "select $1, id, 'late', 'late' from streamfw.consumer",
@@ -84,7 +84,7 @@ async def test_in_a_queue_that_is_nearly_empty_a_late_row_is_seen_at_once(
     )
     source.wake()
     assert bodies(await fetch(source)) == [b"late"]
-    assert source._timing._earliest_tick == math.inf  # by the claim, not by a tick
+    assert source._timing._earliest_tick_at == math.inf  # by the claim, not by a tick
 
 
 async def test_claims_are_hot_updates(on: Kit) -> None:
@@ -160,11 +160,11 @@ async def test_every_outcome_in_one_settle(on: Kit) -> None:
     got = await fetch(source)
     why = DeadLetter("ValueError: no\udc80")
     why.error_type = "ValueError"
-    before = source._settles.statements
+    before = source._settle_connection.statements
     outcomes = [ACK, Retry(0), Retry(50), RELEASE, Drop(), why]
     assert await settle(source, *zip(got, outcomes, strict=True)) == []
-    assert source._settles.statements - before == 2
-    assert not source.out.rows
+    assert source._settle_connection.statements - before == 2
+    assert not source.in_flight.rows
     rows = {bytes(r["body"]): r for r in await on.rows("*, run_at > now() + interval '45 s' as later")}
     assert set(rows) == {b"1", b"2", b"3", b"5"}
     assert [(rows[b][c] or 0) for b in (b"1", b"2", b"3") for c in ("attempt", "token", "later")] == [
@@ -221,7 +221,7 @@ async def test_a_late_success_ends_its_row_whoever_has_it_by_now(on: Kit) -> Non
         errors = await ack(mine, old)
     assert [(type(e), e.delivery.body) for e in errors] == [(LeaseLost, b"2")]
     assert [r[0] for r in await on.rows("body")] == [b"2"]
-    await mine._end_what_was_lost()
+    await mine._clean_up_lost_rows()
     assert await on.count() == 0
     assert not await ack(theirs, new)
 
@@ -258,13 +258,13 @@ async def test_the_process_that_lost_a_row_and_has_it_again_keeps_it_in_its_book
     await on.publish("q", b"1")
     (old,) = await fetch(source)
     await on.expire()
-    source._batched.stay_alone(3600)  # a combined claim leaves open rows alone
+    source._batched.suspend_batching(3600)  # a combined claim leaves open rows alone
     source.wake(rescan=True)
     (new,) = await fetch(source)
     assert (new.id, new.attempt) == (old.id, 2)
     (error,) = await settle(source, (old, Retry(5)))
     assert isinstance(error, LeaseLost)
-    assert source.out.rows == {new.id: new}
+    assert source.in_flight.rows == {new.id: new}
     assert await ack(source, [new]) == ()
 
 
@@ -274,9 +274,9 @@ async def test_a_settle_that_was_cut_is_repeated_without_false_alarm(on: Kit) ->
     got = await fetch(source)
     group = [Settlement(got[0], ACK), Settlement(got[1], Retry(60)), Settlement(got[2], DeadLetter("x"))]
     assert await source.settle(group) == []
-    source._outcomes._ambiguous.update(d.id for d in got)  # as when the answer did not arrive
+    source._outcomes._in_doubt.update(d.id for d in got)  # as when the answer did not arrive
     assert await source.settle(group) == []
-    assert not source._outcomes._ambiguous
+    assert not source._outcomes._in_doubt
     assert sorted(bytes(r["body"]) for r in await on.rows("body")) == [b"2", b"3"]
 
 
@@ -288,12 +288,12 @@ async def test_rows_of_a_claim_that_ends_after_stop_are_given_back(on: Kit) -> N
     await on.publish("q", b"1", b"2")
     await on.sql.execute("begin; lock table streamfw.message in share mode")
     pending = asyncio.create_task(fetch(source))
-    await eventually(lambda: source._claims.statements > 3)  # it is repeated behind the lock
+    await eventually(lambda: source._claim_connection.statements > 3)  # it is repeated behind the lock
     await source.stop()
     await on.sql.execute("rollback")
     assert await pending == []
     assert [tuple(r) for r in await on.rows("attempt, token")] == [(0, 0), (0, 0)]
-    assert not source.out.rows
+    assert not source.in_flight.rows
 
 
 async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
@@ -316,9 +316,9 @@ async def test_leases_are_renewed_in_one_statement_and_a_locked_row_is_not_lost(
         delivery.claim.until -= 200  # half of the lease is over
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where id = $1 for update", got[0].id)
-        before = source._settles.statements + on.connection._access.renewing.statements
+        before = source._settle_connection.statements + on.connection._access.renewal_pool.statements
         assert await source._renewer.renew() is False  # one was locked: try again soon
-        assert source._settles.statements + on.connection._access.renewing.statements - before == 2
+        assert source._settle_connection.statements + on.connection._access.renewal_pool.statements - before == 2
         left = "select count(*) from streamfw.message where lease_until > now() + interval '300 s'"
         assert await on.sql.fetchval(left) >= 999
     assert not any(d.lost for d in got)
@@ -401,9 +401,9 @@ async def test_when_the_database_is_away_for_longer_than_the_lease_all_is_lost(o
     source = await on.open("q", source=Queue("q", lease=1))
     await on.publish("q", b"1")
     (delivery,) = await fetch(source)
-    on.connection._access.renewing.close()  # nothing is renewed any more
+    on.connection._access.renewal_pool.close()  # nothing is renewed any more
     await eventually(lambda: delivery.lost, BEFORE_TIMERS)
-    assert not source.out.rows
+    assert not source.in_flight.rows
 
 
 async def test_a_claim_that_fails_half_way_leaves_nothing_in_the_book(on: Kit) -> None:
@@ -415,10 +415,10 @@ async def test_a_claim_that_fails_half_way_leaves_nothing_in_the_book(on: Kit) -
     async def cut(*_: object) -> None:
         raise BrokerUnavailable("cut between two statements")
 
-    source._claimer._within = cut  # type: ignore[assignment, method-assign]
+    source._claimer._read_large_bodies = cut  # type: ignore[assignment, method-assign]
     with pytest.raises(BrokerUnavailable):
         await source.fetch(10, 1000)
-    assert not source.out.rows
+    assert not source.in_flight.rows
 
 
 async def test_abandoned_rows_come_back_with_their_attempt_counted(on: Kit) -> None:

@@ -42,16 +42,16 @@ def _counts(*limiters: Limiter) -> list[int]:
 async def test_permits_are_shared_and_never_too_many(on: Kit, form: Form) -> None:
     first, one = await _limited(on, Limit(5), form=form)
     await eventually(lambda: _counts(one) == [5])
-    assert all([await one.enter() for _ in range(5)])
+    assert all([await one.acquire() for _ in range(5)])
     _, two = await _limited(on, Limit(5), form=form)
     await eventually(lambda: _counts(one)[0] < 5)
     fair = _counts(one)[0]
     await asyncio.sleep(0.3)
     assert fair in (2, 3) and _counts(two) == [0], "all permits are in use"
-    one.leave()
+    one.release()
     await eventually(lambda: _counts(two) == [1])
     for _ in range(4):
-        one.leave()
+        one.release()
     await eventually(lambda: _counts(two) == [5 - fair])
     await first.close()
     await eventually(lambda: _counts(two) == [5])

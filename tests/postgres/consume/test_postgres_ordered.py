@@ -15,7 +15,7 @@ from streamfw.errors import LeaseLost
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.queue_source import QueueSource
-from streamfw_postgres.consume.shards import Shards
+from streamfw_postgres.consume.shards import ShardMembership
 from streamfw_postgres.schema.members import ALL_SHARDS
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Handing, Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
@@ -38,8 +38,8 @@ async def _ordered(on: Kit, **options: Any) -> QueueSource:
     return source
 
 
-def _shards(source: QueueSource) -> Shards:
-    return cast(Shards, source._shards)
+def _shards(source: QueueSource) -> ShardMembership:
+    return cast(ShardMembership, source._shards)
 
 
 async def _publish(on: Kit, *bodies: bytes) -> None:
@@ -48,7 +48,7 @@ async def _publish(on: Kit, *bodies: bytes) -> None:
 
 async def _renewals_end(on: Kit) -> None:
     """Wait for a renewal that a stopped member has sent already, because it would revive the member."""
-    await on.connection.upkeep.role.fetch("select 1")
+    await on.connection.upkeep.connection.fetch("select 1")
 
 
 async def _time_passes(on: Kit) -> None:
@@ -116,7 +116,7 @@ async def test_members_share_the_keys_evenly(on: Kit) -> None:
     assert _claimable(*sources) == [30]
     await _renewals_end(on)
     await on.sql.execute("update streamfw.member set until = '-infinity' where token <> $1", _shards(sources[0]).token)
-    _shards(sources[0]).look()
+    _shards(sources[0]).renew_soon()
     await eventually(lambda: _claimable(*sources) == [60])
 
 
@@ -207,9 +207,9 @@ async def test_a_member_renews_its_share_while_a_handover_gets_no_answer(on: Kit
     monkeypatch.setattr(shards, step, late)
     second = await _ordered(on)
     await eventually(asked.is_set)
-    valid_until = shards.until
-    shards.look()
-    await eventually(lambda: valid_until < shards.until < math.inf)
+    valid_until = shards.valid_until
+    shards.renew_soon()
+    await eventually(lambda: valid_until < shards.valid_until < math.inf)
     answered.set()
     assert await ack(first, running) == ()
     await eventually(lambda: _claimable(first, second) == [30, 30])
@@ -228,7 +228,7 @@ async def test_a_member_does_not_walk_over_the_messages_of_others(on: Kit) -> No
     )
     newest = await on.sql.fetchval("select max(id) from streamfw.message")
     second.wake(1e-6)  # a tick, as after a slow poll
-    await eventually(lambda: second._range_starts._lows.get(0, 0) >= newest)
+    await eventually(lambda: second._cursors._current.get(0, 0) >= newest)
     assert not waiting.done()
     await first._shards.close()  # type: ignore[union-attr]
     await ack(first, [running])
@@ -248,7 +248,7 @@ async def _backlog(on: Kit, count: int) -> None:
 
 
 async def test_others_do_not_wait_behind_a_long_backlog_of_one_key(on: Kit, monkeypatch) -> None:
-    monkeypatch.setattr("streamfw_postgres.consume.keyed_claims._OTHERS_FIRST", 600.0)
+    monkeypatch.setattr("streamfw_postgres.consume.keyed_claims._MAX_HOLD_OVERRUN_SECONDS", 600.0)
     source = await _ordered(on)
     await _backlog(on, 1000)
     hot = await fetch(source)
@@ -302,7 +302,7 @@ async def test_what_comes_back_behind_a_hot_key_is_found(on: Kit) -> None:
     )
     assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"late"]
     await _publish(on, b"e1")
-    source._range_starts.clear()  # as when the source gets more shards
+    source._cursors.clear()  # as when the source gets more shards
     assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"e1"]
     assert await ack(source, hot) == ()
 
@@ -361,7 +361,7 @@ async def test_a_member_that_was_succeeded_marks_all_as_lost_and_its_pump_drops_
     await _taken_over(on)
     await eventually(lambda: all(d.lost for d in old))
     assert pump.calls[:2] == ["hold", "drop"]
-    assert not first.out.rows
+    assert not first.in_flight.rows
     waiting = asyncio.create_task(fetch(first))
     await asyncio.sleep(0.3)
     assert not waiting.done() and "standing by" in first.health().detail and first.health().ok
@@ -402,8 +402,8 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
         await _publish(on, b"b1")
         assert bodies(await fetch(successor, 1)) == [b"b1"]
         waiting = asyncio.create_task(fetch(successor))
-        sent = successor._claims.statements
-        await eventually(lambda: successor._claims.statements > sent + 4)
+        sent = successor._claim_connection.statements
+        await eventually(lambda: successor._claim_connection.statements > sent + 4)
         assert not waiting.done()
     assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"a1", b"a2"]
 
@@ -426,8 +426,8 @@ async def test_rows_of_a_claim_whose_answer_was_lost_come_next(on: Kit) -> None:
     await _publish(on, b"a1", b"a2", b"a3")
     got = await fetch(first, 1)
     lost = await fetch(first, 1)
-    first.out.remove([d.id for d in lost])  # the answer never came: nobody here knows of it
-    first._range_starts.clear()
+    first.in_flight.remove([d.id for d in lost])  # the answer never came: nobody here knows of it
+    first._cursors.clear()
     assert bodies(await fetch(first, 1)) == [b"a2"]
     assert await ack(first, got) == ()
 
@@ -448,17 +448,17 @@ async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     await _renewals_end(on)
     await on.sql.execute("delete from streamfw.member where token <> $1", _shards(first).token)
     await on.sql.execute("update streamfw.member set shards = $1", ALL_SHARDS)
-    _shards(first)._mine = ALL_SHARDS
+    _shards(first)._owned = ALL_SHARDS
     _shards(first)._leaving.clear()
     await _publish(on, b"a1")
-    claims = first._claimer.keyed._connection = on.connection.dedicated("one claim")
+    claims = first._claimer.keyed_claims._connection = on.connection.dedicated("one claim")
     await claims.fetch("begin")  # delays the commit of the claim
     assert bodies((await first._claimer.claim(10, 1000)).deliveries) == [b"a1"]
-    await second._claims.count("update streamfw.member set until = '-infinity'")
+    await second._claim_connection.count("update streamfw.member set until = '-infinity'")
     share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
-    assert await asyncio.wait_for(second._claims.value(share), BEFORE_TIMERS) == 0
+    assert await asyncio.wait_for(second._claim_connection.value(share), BEFORE_TIMERS) == 0
     await claims.fetch("commit")
-    assert await second._claims.value(share) == ALL_SHARDS
+    assert await second._claim_connection.value(share) == ALL_SHARDS
 
 
 @pytest.mark.parametrize("ends_at_once", [False, True])
@@ -466,7 +466,7 @@ async def test_a_member_removes_the_row_that_it_gave_up_by_its_own_clock(databas
     """The row lives on if the server got a renewal whose answer was lost."""
     async with kit(database, poll=0.1, lease=600) as on:
         source = await _ordered(on)
-        _shards(source).lose()
+        _shards(source).lose_all()
         if not ends_at_once:
             await eventually(lambda: _claimable(source) == [60])
         await source.close()

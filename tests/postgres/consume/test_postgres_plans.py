@@ -11,20 +11,20 @@ import pytest
 
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.admin.dead_letters import statements as dead_letter_statements
-from streamfw_postgres.broadcasts import _REMOVE
-from streamfw_postgres.consume.polling import _POLL
-from streamfw_postgres.consume.range_starts import RangeStarts
-from streamfw_postgres.consume.statements import LAST, Statements
-from streamfw_postgres.consume.transaction import handler_ack
+from streamfw_postgres.broadcasts import _REMOVE_GROUPS_SQL
+from streamfw_postgres.consume.polling import _POLL_SQL
+from streamfw_postgres.consume.range_starts import ClaimCursors
+from streamfw_postgres.consume.statements import ABOVE_ALL_PRIORITIES, Statements
+from streamfw_postgres.consume.transaction import handler_ack_sql
 from streamfw_postgres.inbox.tables import InboxStatements
 from streamfw_postgres.lease import statements as batched
 from streamfw_postgres.publish.changes import CANCEL_SQL, RESCHEDULE_SQL
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.schema.fair import FIRST_TURN
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.members import ALL_SHARDS
-from streamfw_postgres.sessions.settings import OURS, open_session
+from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS, initialize_session
 from streamfw_postgres.unique.tables import SWEEP_SQL
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, fetch, kit
@@ -55,7 +55,7 @@ def unshared(request, services_directory):
 async def filled(unshared: Postgres) -> Any:
     await migrate(PostgresBroker(unshared.dsn))
     connection = await unshared.connect()
-    await open_session(connection, OURS)
+    await initialize_session(connection, OWN_SESSION_SETTINGS)
     await connection.execute("set plan_cache_mode = force_generic_plan")
     await connection.execute(
         "select streamfw.register_group('q', 'a'), streamfw.register_group('q', 'b'), "
@@ -293,15 +293,17 @@ async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> Non
     sql |= {f"dead {name}": text for name, text in dead_letter_statements("streamfw").items()}
     sql |= vars(PublishStatements("streamfw"))
     unique = {"cancel": CANCEL_SQL, "reschedule": RESCHEDULE_SQL, "sweep_unique": SWEEP_SQL}
-    sql |= {name: placed(text, "streamfw") for name, text in unique.items()}
-    sql["remove_listeners"] = placed(_REMOVE, "streamfw")
-    sql["combined"] = placed(batched.CLAIM, "streamfw")
-    sql["combined_ordered"] = placed(batched.CLAIM_ORDERED, "streamfw")
-    sql["poll"] = placed(_POLL, "streamfw")
-    sql["transaction_ack"] = handler_ack("streamfw", None, fenced=False, single=True, guarded=False)
-    sql["transaction_ack_ordered"] = handler_ack("streamfw", None, fenced=True, single=False, guarded=False)
-    mark = placed(InboxStatements.AFTER_ACK, "streamfw")
-    sql["transaction_ack_marking"] = handler_ack("streamfw", None, fenced=False, single=True, guarded=True, then=mark)
+    sql |= {name: with_schema(text, "streamfw") for name, text in unique.items()}
+    sql["remove_listeners"] = with_schema(_REMOVE_GROUPS_SQL, "streamfw")
+    sql["combined"] = with_schema(batched.CLAIM, "streamfw")
+    sql["combined_ordered"] = with_schema(batched.CLAIM_ORDERED, "streamfw")
+    sql["poll"] = with_schema(_POLL_SQL, "streamfw")
+    sql["transaction_ack"] = handler_ack_sql("streamfw", None, fenced=False, single=True, guarded=False)
+    sql["transaction_ack_ordered"] = handler_ack_sql("streamfw", None, fenced=True, single=False, guarded=False)
+    mark = with_schema(InboxStatements.AFTER_ACK, "streamfw")
+    sql["transaction_ack_marking"] = handler_ack_sql(
+        "streamfw", None, fenced=False, single=True, guarded=True, then_sql=mark
+    )
     assert set(sql) == set(STATEMENTS), "every statement of the package is explained here"
     await filled.execute(
         "insert into streamfw.claim_journal select 1, t, '5', array(select generate_series(100 * t, 100 * t + 200)) "
@@ -353,64 +355,65 @@ async def test_a_long_foreign_transaction_does_not_make_claims_walk_over_the_dea
                 read = await on.sql.fetchval(reads)
         finally:
             await other.close()
-    ticks = source._claims.statements - total // size
+    ticks = source._claim_connection.statements - total // size
     # Each claim reads what it takes; each tick may walk over all of it. From the bottom it would be total / 2 a claim.
     assert read <= 2 * total + total * (ticks + 1)
     assert read < total * (total / size) / 4
 
 
 def test_the_ranges_of_hints_cover_everything_above_the_hints_once() -> None:
-    range_starts = RangeStarts()
-    assert range_starts.ranges(0.0) == ([-LAST], [0], [LAST])
+    range_starts = ClaimCursors()
+    assert range_starts.ranges(0.0) == ([-ABOVE_ALL_PRIORITIES], [0], [ABOVE_ALL_PRIORITIES])
     range_starts.claimed(0, 10, full=True)
     range_starts.claimed(5, 7, full=True)
-    assert range_starts.ranges(1.0) == ([-LAST, 0, 5], [0, 10, 7], [0, 5, LAST])
-    range_starts.ticked([0], [4])
-    assert range_starts.ranges(1.0) == ([-LAST, 0, 5], [0, 3, 7], [0, 5, LAST])
-    range_starts.lower(5, 2)
-    range_starts.lower(9, 2)
-    assert range_starts.ranges(1.0) == ([-LAST, 0, 5], [0, 3, 1], [0, 5, LAST])
+    assert range_starts.ranges(1.0) == ([-ABOVE_ALL_PRIORITIES, 0, 5], [0, 10, 7], [0, 5, ABOVE_ALL_PRIORITIES])
+    range_starts.apply_tick([0], [4])
+    assert range_starts.ranges(1.0) == ([-ABOVE_ALL_PRIORITIES, 0, 5], [0, 3, 7], [0, 5, ABOVE_ALL_PRIORITIES])
+    range_starts.rewind_to(5, 2)
+    range_starts.rewind_to(9, 2)
+    assert range_starts.ranges(1.0) == ([-ABOVE_ALL_PRIORITIES, 0, 5], [0, 3, 1], [0, 5, ABOVE_ALL_PRIORITIES])
     range_starts.clear()
-    assert range_starts.ranges(9.0) == ([-LAST], [0], [LAST])
+    assert range_starts.ranges(9.0) == ([-ABOVE_ALL_PRIORITIES], [0], [ABOVE_ALL_PRIORITIES])
 
 
 def test_claims_pass_over_what_others_have_taken() -> None:
     """Only if there are others, and not after a row came back."""
-    starts = RangeStarts()
+    starts = ClaimCursors()
     starts.claimed(0, 100, full=True, first=1)
     starts.claimed(0, 900, full=True, first=801)  # 700 others between them
     assert starts.ranges(0.0)[1] == [0, 900]
-    starts.shared = True
+    starts.has_neighbours = True
     assert starts.ranges(0.0)[1] == [0, 900 + 630]
-    starts.ticked([0], [850])
+    starts.apply_tick([0], [850])
     assert starts.ranges(0.0)[1] == [0, 849]
     starts.claimed(0, 1700, full=True, first=850)
     starts.claimed(0, 2500, full=True, first=2401)
-    starts.lower(0, 1000)
+    starts.rewind_to(0, 1000)
     assert starts.ranges(0.0)[1] == [0, 999]
     starts.claimed(0, 2600, full=False, first=1000)
     assert starts.ranges(0.0)[1] != [0, 2600], "a short queue is read from further back"
 
 
 def test_hints_lag_while_claims_are_short() -> None:
-    range_starts = RangeStarts()
+    range_starts = ClaimCursors()
     range_starts.ranges(0.0)
     range_starts.claimed(0, 10, full=False)
-    assert range_starts.ranges(0.05) == ([-LAST], [0], [LAST])  # nothing is known to be old enough
+    # Nothing is known to be old enough.
+    assert range_starts.ranges(0.05) == ([-ABOVE_ALL_PRIORITIES], [0], [ABOVE_ALL_PRIORITIES])
     range_starts.ranges(0.15)
     range_starts.claimed(0, 20, full=False)
-    assert range_starts.ranges(0.3) == ([-LAST, 0], [0, 10], [0, LAST])
+    assert range_starts.ranges(0.3) == ([-ABOVE_ALL_PRIORITIES, 0], [0, 10], [0, ABOVE_ALL_PRIORITIES])
     range_starts.claimed(0, 30, full=True)
-    assert range_starts.ranges(0.31) == ([-LAST, 0], [0, 30], [0, LAST])
-    range_starts.short()
-    assert range_starts.ranges(0.32) == ([-LAST, 0], [0, 10], [0, LAST])
+    assert range_starts.ranges(0.31) == ([-ABOVE_ALL_PRIORITIES, 0], [0, 30], [0, ABOVE_ALL_PRIORITIES])
+    range_starts.record_empty_claim()
+    assert range_starts.ranges(0.32) == ([-ABOVE_ALL_PRIORITIES, 0], [0, 10], [0, ABOVE_ALL_PRIORITIES])
 
 
 def test_a_queue_with_very_many_priorities_keeps_its_ranges_few() -> None:
-    range_starts = RangeStarts()
+    range_starts = ClaimCursors()
     for priority in range(1000):
         range_starts.claimed(priority, 5, full=True)
-    range_starts.ticked(range(1000), [3] * 1000)
+    range_starts.apply_tick(range(1000), [3] * 1000)
     assert len(range_starts.ranges(1.0)[0]) == 65
 
 
@@ -418,13 +421,13 @@ async def test_claims_do_not_wait_for_a_long_look_at_the_queue(
     database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each look seems slow here. So it moves to another connection, and still finds what came back."""
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 1e-9)
+    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 1e-9)
     async with kit(database, poll=0.05) as on:
         source = await on.open("q", prefetch=10)
         await on.publish("q", b"1")
         await ack(source, await fetch(source))
         waiting = asyncio.create_task(fetch(source))
-        await eventually(lambda: on.connection.looking.statements)
+        await eventually(lambda: on.connection.lookup_trouble.statements)
         await on.sql.execute(
             "insert into streamfw.message (id, consumer, message_id, body) overriding system value "
             "values (-5, 1, 'late', 'late')"

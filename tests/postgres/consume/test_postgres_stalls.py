@@ -50,7 +50,7 @@ async def test_a_connection_that_ends_between_preparing_and_executing_is_an_outa
 @pytest.mark.repetition
 @pytest.mark.parametrize(("form", "ordered_by"), [("lease", None), ("lease", "key"), ("rowlock", None)])
 async def test_a_process_does_not_begin_again_what_it_still_handles(database, monkeypatch, form, ordered_by):
-    monkeypatch.setattr(rowlock, "IDLE", 1.0)
+    monkeypatch.setattr(rowlock, "MIN_IDLE_TIMEOUT", 1.0)
     runs = []
 
     @subscriber(Queue("q", form=form, lease=1), ordered_by=ordered_by, workers=4)
@@ -102,7 +102,7 @@ async def test_the_time_limit_of_a_role_adds_no_attempt_to_row_locks(database):
 
 
 async def test_a_process_that_is_blocked_while_it_ends_a_claim_loses_its_row_locks(database, monkeypatch):
-    monkeypatch.setattr(rowlock, "IDLE", 1.0)
+    monkeypatch.setattr(rowlock, "MIN_IDLE_TIMEOUT", 1.0)
 
     async def freed():
         other = await database.connect()
@@ -125,8 +125,8 @@ async def test_polling_continues_after_a_slow_tick(database):
     async with kit(database, poll=0.05) as on:
         source = await on.open("q")
         asyncio.get_running_loop().call_soon(time.sleep, 0.3)
-        await source._ticks.send_if_due()
-        source._timing.needs_ticks()
+        await source._scanner.tick_if_due()
+        source._timing.stop_idling()
         assert source._timing.tick_at <= asyncio.get_running_loop().time() + 0.07
         await on.sql.execute("select streamfw.publish('q', 'x')")
         assert bodies(await fetch(source)) == [b"x"]

@@ -29,7 +29,7 @@ async def _drain(on: Kit, source: QueueSource, poison: bytes) -> int:
     handled = 0
     while True:
         await _nothing_left(on, source)
-        if source._stopped and not source.out.rows:
+        if source._stopped and not source.in_flight.rows:
             return handled
         batch = await fetch(source, 200)
         if not batch:
@@ -168,7 +168,7 @@ async def test_a_suspect_is_not_held_while_another_is_alone(on: Kit) -> None:
 
 
 async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.brokerkit.suspects.PATIENCE", 0.2)
+    monkeypatch.setattr("streamfw.brokerkit.suspects.ISOLATION_SECONDS", 0.2)
     other = RecordingPump()
     await on.open("other", pump=other)
     source = await on.open("q", attempts=3, dead_letter="d")
@@ -197,7 +197,7 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
 async def test_where_the_others_do_not_come_to_rest_it_is_not_marked_as_alone(
     on: Kit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw.brokerkit.suspects.PATIENCE", 0.1)
+    monkeypatch.setattr("streamfw.brokerkit.suspects.ISOLATION_SECONDS", 0.1)
     await on.open("other", pump=RecordingPump(busy=True))
     source = await on.open("q")
     await on.publish("q", b"1")
@@ -211,7 +211,7 @@ async def test_a_suspect_whose_lease_ends_while_it_is_marked_is_not_condemned(on
     source = await on.open("q", attempts=1, dead_letter="d")
     await on.publish("q", b"harmless")
     await _recovered(on, recovered=2, attempt=2)
-    mark, marks = source._table.mark, []
+    mark, marks = source._table.store_recovered, []
 
     async def slow_mark(row, recovered):
         await mark(row, recovered)
@@ -219,7 +219,7 @@ async def test_a_suspect_whose_lease_ends_while_it_is_marked_is_not_condemned(on
         if len(marks) == 1:
             row.claim.until = 0.0
 
-    monkeypatch.setattr(source._table, "mark", slow_mark)
+    monkeypatch.setattr(source._table, "store_recovered", slow_mark)
     (delivery,) = await fetch(source)
     assert marks == [suspects.ALONE + 2, 2, suspects.ALONE + 2] and not delivery.lost
     await ack(source, [delivery])

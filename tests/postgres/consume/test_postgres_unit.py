@@ -40,7 +40,7 @@ async def test_an_ack_commits_both(on: Kit) -> None:
         await unit.finish(ACK)
     assert await _done(on) == [b"1", b"2"]
     assert await on.count() == 0
-    assert not source.out.rows and not source.out.held
+    assert not source.in_flight.rows and not source.in_flight.locked_ids
 
 
 @pytest.mark.parametrize("outcome", [Retry(60), DeadLetter("x")], ids=repr)
@@ -52,7 +52,7 @@ async def test_anything_else_rolls_back_and_settles(on: Kit, outcome: Retry | De
         await unit.connection.execute("insert into done values ('1')")
         await unit.finish(outcome)
     assert await _done(on) == []
-    assert not source.out.rows
+    assert not source.in_flight.rows
     assert await on.count() == 1
 
 
@@ -85,7 +85,7 @@ async def test_what_was_rolled_back_within_the_handler_is_not_acknowledged(on: K
         with pytest.raises(BrokerRefused, match="was rolled back, or ended, within the handler"):
             await unit.finish(ACK)
     assert await _done(on) == []
-    assert list(source.out.rows.values()) == batch
+    assert list(source.in_flight.rows.values()) == batch
     assert await ack(source, batch) == ()
 
 
@@ -121,7 +121,7 @@ async def test_an_open_transaction_is_its_own_lease(on: Kit) -> None:
         # The lease has ended by the clock; nobody can take the row, and the renewal does not wait for it.
         batch[0].claim.until = 0.0
         assert await source._renewer.renew()
-        assert not source.out.overdue(asyncio.get_running_loop().time())
+        assert not source.in_flight.overdue(asyncio.get_running_loop().time())
         await on.publish("q", b"2")
         assert [d.body for d in await fetch(other)] == [b"2"]
         await unit.finish(ACK)

@@ -11,7 +11,7 @@ from streamfw import App, Backoff, Shared, subscriber
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw_postgres import Log, PostgresBroker, Queue
 from streamfw_postgres.consume.polling import STANDS_BY
-from streamfw_postgres.publish.notifications import Wakes, channel_of
+from streamfw_postgres.publish.notifications import WakeRegistry, channel_of
 from streamfw_postgres.sessions import election
 from tests import helpers
 
@@ -54,7 +54,9 @@ class Replica:
         self.candidate, self.listener = self.connection._waking.candidate, self.connection._waking.listener
         for source in self.sources:
             source._claim = partial(self._claim, source._claim)
-        self.connection._waking.wakes.heard = partial(self._heard, self.connection._waking.wakes.heard)
+        self.connection._waking.wakes.on_notification = partial(
+            self._heard, self.connection._waking.wakes.on_notification
+        )
 
     async def _claim(self, claim, *limits):
         self.claims += 1
@@ -84,10 +86,10 @@ class Service:
             self.stack.push_async_callback(one.exit.aclose)
             self.stack.callback(one.go_on.set)
         self.replicas += new
-        if new[0].candidate.members:
+        if new[0].candidate.sources:
             places = ["leader", "successor", *["waiting"] * count][:count]
             await eventually(lambda: sorted(one.place for one in new) == places)
-            await eventually(lambda: all(one.candidate.stands_by for one in new if one.place != "leader"))
+            await eventually(lambda: all(one.candidate.is_standby for one in new if one.place != "leader"))
             await eventually(lambda: all(one.candidate.has_others == (count > 1) for one in new))
         await eventually(lambda: all(one.rests for one in new))
         return sorted(new, key=lambda one: one.place)
@@ -112,15 +114,15 @@ class Service:
 
 @pytest.fixture
 async def service(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.waking.shared_wakes", lambda *_: Wakes())
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 60)
-    monkeypatch.setattr("streamfw_postgres.waking.CHECK_EVERY", 0.2)  # between two looks at the election
+    monkeypatch.setattr("streamfw_postgres.waking.shared_wake_registry", lambda *_: WakeRegistry())
+    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 60)
+    monkeypatch.setattr("streamfw_postgres.waking.LISTENER_CHECK_INTERVAL", 0.2)  # between two looks at the election
     monkeypatch.setattr(CANDIDATE + "JOINS_AFTER", 0.1)
     monkeypatch.setattr(CANDIDATE + "CALM", 3600)
     monkeypatch.setattr(CANDIDATE + "COMPUTING", 3600)  # all replicas share the process of the test
-    monkeypatch.setattr(election, "TERM", 3600)
-    monkeypatch.setattr(election, "STEADY", 1)
-    monkeypatch.setattr(election, "_DEAF", 3600)
+    monkeypatch.setattr(election, "LEADER_TERM", 3600)
+    monkeypatch.setattr(election, "STEADY_NOTIFICATIONS", 1)
+    monkeypatch.setattr(election, "_REDUCED_LISTENING_SECONDS", 3600)
     async with AsyncExitStack() as stack:
         sql = await database.connect()
         stack.push_async_callback(sql.close)
@@ -149,9 +151,9 @@ async def test_a_message_causes_one_claim_and_only_the_first_hears_of_it(service
 async def test_the_turn_goes_round(service, patient, monkeypatch):
     replicas = await service.start(3, "q")
     await service.until_deaf(replicas[1:])
-    monkeypatch.setattr(election, "TERM", 0.2)
+    monkeypatch.setattr(election, "LEADER_TERM", 0.2)
     leader = replicas[0].listener._election
-    leader._term_ends = leader._look_at = time.monotonic()
+    leader._term_ends_at = leader._look_at = time.monotonic()
     replicas[0].candidate.changed.set()
     while not all(1 in one.seen for one in replicas):
         await service.send(1)
@@ -161,7 +163,7 @@ async def test_replicas_listen_again_some_time_after_the_traffic(service, patien
     _, *others = await service.start(3, "q")
     await service.until_deaf(others)
     for one in others:
-        one.listener._election._deaf_until = 0.0
+        one.listener._election._listens_less_until = 0.0
         one.candidate.changed.set()
     await eventually(lambda: all(one.listener._election.channels == one.listener._channels for one in others))
 
@@ -197,7 +199,7 @@ async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(servi
     for _ in range(3):
         await service.send(0)
     await eventually(
-        lambda: second.place == "leader" and first.candidate.stands_by and not first.sources[0]._timing.wants_claim
+        lambda: second.place == "leader" and first.candidate.is_standby and not first.sources[0]._timing.wants_claim
     )
     for _ in range(5):
         await service.send(1)
@@ -210,15 +212,16 @@ async def test_handlers_that_compute_leave_no_leader(service, patient, monkeypat
     monkeypatch.setattr(CANDIDATE + "COMPUTING", 0.1)
     for _ in range(60):
         await service.send(COMPUTES)
-        if all(one.candidate.fit_at for one in replicas):  # between two leaders, a fit replica does not stand by either
+        # Between two leaders, a fit replica does not stand by either.
+        if all(one.candidate.eligible_at for one in replicas):
             break
     await eventually(lambda: all(one.place == "waiting" for one in replicas))
-    assert not any(one.candidate.stands_by for one in replicas)
+    assert not any(one.candidate.is_standby for one in replicas)
     await eventually(lambda: all(len(one.listener._election.channels) == 3 for one in replicas))
 
 
 async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscribed(service, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.lease.batching.DENSE", 0)
+    monkeypatch.setattr("streamfw_postgres.lease.batching.DENSE_CLAIM_INTERVAL", 0)
     (only,) = await service.start(1, "q", "r", "s")
     before = only.connection.sessions.statements
     for number in range(5):
@@ -278,18 +281,18 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
     first, second = await service.start(2, "q")
     await service.until_deaf([second])
     await first.listener._tasks.cancel()
-    first.listener._role.terminate()
+    first.listener._connection.terminate()
     await service.send(1)
     assert second.seen == [1]
 
 
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
-    for role in (first.sources[0]._claims, first.connection._sources.batchers.plain.connection):
+    for role in (first.sources[0]._claims, first.connection._sources.batchers.unordered.connection):
         await role._lock.acquire()
         service.stack.callback(role._lock.release)
     await service.send(1)
-    assert (second.seen, second.candidate.stands_by) == ([1], True)
+    assert (second.seen, second.candidate.is_standby) == ([1], True)
 
 
 async def test_a_new_urgent_message_hides_no_old_one_from_a_process_that_stands_by(service):
@@ -327,8 +330,8 @@ async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_comm
 
 async def shared_readers(service, monkeypatch, stands_by):
     """Return two processes of a group. The first has scanned last, and the second knows that."""
-    monkeypatch.setattr("streamfw.features.shared.scanner.STANDS_BY", stands_by)
-    monkeypatch.setattr("streamfw.features.shared.scanner._STEADY", 3600)
+    monkeypatch.setattr("streamfw.features.shared.scanner.STANDBY_SECONDS", stands_by)
+    monkeypatch.setattr("streamfw.features.shared.scanner._STEADY_SECONDS", 3600)
     for _ in range(2):
         one = Replica(service.url, [Shared(Log("q"))], 60, {})
         await service.stack.enter_async_context(one.app.running())
@@ -348,7 +351,7 @@ async def test_one_shared_reader_answers_steady_traffic_and_calls_the_others_whe
     for number in (1, 2, 3, SLOW):
         await eventually(lambda: first.reader.replica.receivers)
         await service.send(number)
-    assert (first.seen, second.reader.scanner._looked) == ([0, 1, 2, 3, SLOW], looked)
+    assert (first.as_seen, second.reader.scanner._looked) == ([0, 1, 2, 3, SLOW], looked)
     await eventually(lambda: not first.reader.replica.receivers)
     await service.send(4)
     assert second.seen == [4]
@@ -410,11 +413,13 @@ async def test_a_killed_owner_of_keys_gets_no_wake_ups_after_its_lease(service):
 async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient, monkeypatch):
     first, _ = await service.start(2, "q")
     (source,) = first.sources
-    async with source._claims._lock, first.connection._sources.batchers.plain.connection._lock:
+    async with source._claim_connection._lock, first.connection._sources.batchers.unordered.connection._lock:
         claims = first.claims
         source.wake()
         await eventually(lambda: first.claims > claims)
         monkeypatch.setattr(CANDIDATE + "_SERVER_SAMPLES", 21)
         source.wake()
-        strained = [first.candidate._sample(time.monotonic(), 1, 0) or first.candidate.fit_at > 0 for _ in range(30)]
+        strained = [
+            first.candidate._sample(time.monotonic(), 1, 0) or first.candidate.eligible_at > 0 for _ in range(30)
+        ]
     assert (strained[10], strained[-1]) == (False, True)

@@ -11,8 +11,8 @@ import pytest
 from streamfw.brokerkit.leases.rows import OpenRows
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
-from streamfw_postgres.consume.shards import Shards
-from streamfw_postgres.consume.upkeep import Upkeep
+from streamfw_postgres.consume.shards import ShardMembership
+from streamfw_postgres.consume.upkeep import SourceMaintenance
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.postgres.fakes import locked, session
 from tests.virtual_time import about, in_virtual_time, now
@@ -39,8 +39,8 @@ class Member:
         self.out.add([SimpleNamespace(id=row) for row in rows])
         role = session(fetch=lambda _, ids: [(row, row) for row in ids])
         calls = {name: lambda name=name: self.events.append(name) for name in ("gained", "lost", "tell")}
-        self.shards = Shards(
-            role, self, Mock(), self.out, 1, TERM, POLL, keyed, 0, permits, give_back=self.give_back, **calls
+        self.shards = ShardMembership(
+            role, self, Mock(), self.out, 1, TERM, POLL, keyed, 0, permits, release_rows=self.give_back, **calls
         )
         self.shards.start(Supervisor())
 
@@ -61,7 +61,7 @@ class Member:
         """Return the events since the last call. Changes are announced."""
         if changes:
             vars(self).update(changes)
-            self.shards.look()
+            self.shards.renew_soon()
         await asyncio.sleep(seconds)
         events, self.events = self.events, []
         return events
@@ -69,10 +69,10 @@ class Member:
 
 async def joined(**options):
     member = Member(**options)
-    assert not member.shards.ready
-    assert member.shards.until == math.inf
+    assert not member.shards.may_claim
+    assert member.shards.valid_until == math.inf
     assert await member.after() == ["gained", "tell"]
-    assert member.shards.ready
+    assert member.shards.may_claim
     return member
 
 
@@ -140,7 +140,7 @@ async def test_a_member_that_was_removed_starts_over_with_another_token():
     member.leave.side_effect = [BrokerUnavailable("away"), None]
     await member.after(fair=2)
     assert await member.after(fair=None) == ["lost"]
-    assert not member.shards.ready
+    assert not member.shards.may_claim
     assert await member.after(fair=4, free=0b0111) == ["gained", "tell"]
     assert member.shards.claimable == 0b0111
     assert member.shards.token != former
@@ -152,13 +152,13 @@ async def test_a_member_that_was_removed_starts_over_with_another_token():
 async def test_nothing_is_claimed_between_the_end_of_the_term_and_a_late_renewal(is_noticed):
     member = await joined()
     former = member.shards.token
-    assert member.shards.until == about(member.exchanges[0] + 0.95 * TERM)
+    assert member.shards.valid_until == about(member.exchanges[0] + 0.95 * TERM)
     member.delay = 0.9 * TERM
     assert await member.after(0.95 * TERM) == []
-    assert not member.shards.ready
+    assert not member.shards.may_claim
     member.delay = 0
     if is_noticed:
-        member.shards.lose()
+        member.shards.lose_all()
     assert await member.after(RENEWAL) == ["gained", *["tell"] * is_noticed]
     assert (member.shards.token != former) is is_noticed
 
@@ -174,11 +174,11 @@ async def test_permits_are_handed_over_when_they_are_not_in_use():
         await member.after(POLL)
         assert member.used == used
     await member.after(fair_permits=0, fair=0)
-    assert not member.shards.ready
+    assert not member.shards.may_claim
     member.give_back.assert_awaited_with({1})
     assert await member.after(fair_permits=2) == ["gained"]
-    assert member.shards.ready
-    member.shards.lose()
+    assert member.shards.may_claim
+    member.shards.lose_all()
     permits.allow.assert_called_with(0)
 
 
@@ -186,18 +186,18 @@ async def test_permits_are_handed_over_when_they_are_not_in_use():
 @in_virtual_time
 async def test_a_member_that_stays_away_leaves_after_its_rows_and_its_claim(ends):
     member = await joined(rows=[1])
-    member.shards.stay_away(5)
+    member.shards.leave_temporarily(5)
     assert await member.after() == []
     member.give_back.assert_awaited_with({1})
-    async with member.shards.claiming:
+    async with member.shards.claim_lock:
         member.out.remove([1] * ends)
         assert await member.after() == []
     assert await member.after() == ["tell"] * ends
     assert member.leave.await_count == ends
     assert await member.after(3) == []
-    assert not member.shards.ready
+    assert not member.shards.may_claim
     assert await member.after(1) == ["gained", *["tell"] * ends]
-    assert member.shards.ready
+    assert member.shards.may_claim
 
 
 @in_virtual_time
@@ -216,24 +216,24 @@ async def test_a_closed_member_tries_to_leave_until_that_has_worked():
 async def test_a_renewal_waits_a_quarter_of_the_term_for_the_row_of_its_group(monkeypatch):
     role = session(fetch=None)
     monkeypatch.setattr("streamfw_postgres.consume.upkeep.SharedConnection", Mock(return_value=role))
-    upkeep = Upkeep(Mock(timeout=60), Mock(), Mock())
+    upkeep = SourceMaintenance(Mock(timeout=60), Mock(), Mock())
     free = {"free": True, "known": True}
     taken = {"free": False, "known": True}
     removed = {"free": False, "known": False}
     role.fetch.side_effect = [[taken], locked(), [taken], [free], [removed], Cut("cut"), *[[taken]] * 20]
-    assert await upkeep.share(TERM, 1) is free
-    assert await upkeep.share(TERM, 1) is None
+    assert await upkeep.renew_member(TERM, 1) is free
+    assert await upkeep.renew_member(TERM, 1) is None
     with pytest.raises(Cut):
-        await upkeep.share(TERM, 1)
+        await upkeep.renew_member(TERM, 1)
     began = now()
     with pytest.raises(BrokerUnavailable, match="has locked the group's row"):
-        await upkeep.share(TERM, 1)
+        await upkeep.renew_member(TERM, 1)
     assert TERM / 4 <= now() - began <= TERM / 4 + TERM / 20
     assert {one.kwargs["timeout"] for one in role.fetch.mock_calls} == {TERM / 4}
 
 
 def test_all_sources_get_the_same_times_for_their_regular_statements():
-    upkeep = Upkeep(Mock(timeout=60), Mock(), Mock())
-    first = upkeep.next(1000, 10)
+    upkeep = SourceMaintenance(Mock(timeout=60), Mock(), Mock())
+    first = upkeep.next_aligned_time(1000, 10)
     assert 1000 < first < 1010.3
-    assert [upkeep.next(first + seconds, 10) for seconds in (-0.1, 0, 5, 9.7)] == about([first + 10] * 4)
+    assert [upkeep.next_aligned_time(first + seconds, 10) for seconds in (-0.1, 0, 5, 9.7)] == about([first + 10] * 4)

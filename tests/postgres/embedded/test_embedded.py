@@ -25,11 +25,11 @@ from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, PublishError
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.embedded import binaries
-from streamfw_postgres.embedded.binaries import Account, plain_account
+from streamfw_postgres.embedded.binaries import Account, unprivileged_account
 from streamfw_postgres.embedded.connecting import EmbeddedError, EmbeddedServer, embedded
-from streamfw_postgres.embedded.server import PostgresServer, State
-from streamfw_postgres.embedded.sharing import Shared
-from streamfw_postgres.embedded.steps import Steps, lock_file, run, try_lock
+from streamfw_postgres.embedded.server import PostgresServer, ServerState
+from streamfw_postgres.embedded.sharing import ServerUser
+from streamfw_postgres.embedded.steps import Steps, open_lock_file, run, try_lock
 from tests.helpers import eventually
 from tests.services.postgres import free_port
 
@@ -68,7 +68,7 @@ def used_before(template: Path, home: Path) -> None:
 
 def server(home: Path) -> PostgresServer:
     """The server in `home`, to be looked at and ended, not started."""
-    return PostgresServer(Path("/nowhere"), home, account=plain_account(), password="")
+    return PostgresServer(Path("/nowhere"), home, account=unprivileged_account(), password="")
 
 
 def pid(home: Path) -> int:
@@ -138,7 +138,7 @@ async def test_the_first_user_starts_a_durable_server_that_only_its_socket_reach
         assert int(await connection.fetchval("show max_connections")) >= 100
         assert await connection.fetchval("select lower('ÄÖÜ')") == "äöü"
         await connection.close()
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     assert not (home / "data" / "postmaster.pid").exists()
 
 
@@ -169,7 +169,7 @@ async def test_the_end_of_the_last_user_disconnects_clients_with_open_transactio
         connection = await asyncpg.connect(facts.dsn)
         await connection.execute("create table t (x int)")
         await connection.execute("begin; insert into t values (1)")
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     await eventually(connection.is_closed)
     async with embedded(home) as facts:
         assert await fetch(facts, "select count(*) from t") == 0
@@ -180,7 +180,7 @@ async def test_an_error_in_the_body_stops_the_server_and_passes(home: Path) -> N
     with pytest.raises(LookupError, match="the body's"):
         async with embedded(home):
             raise LookupError("the body's")
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 async def test_starting_does_not_block_the_event_loop(home: Path) -> None:
@@ -266,7 +266,7 @@ async def test_the_password_is_in_no_error(home: Path) -> None:
 
 
 async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home: Path) -> None:
-    expected = plain_account()
+    expected = unprivileged_account()
     assert expected.uid != 0
     async with embedded(home):
         main = psutil.Process(pid(home))
@@ -278,7 +278,7 @@ async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home
 
 
 async def test_an_account_can_be_named_and_its_data_directory_keeps_it(home: Path) -> None:
-    name = "nobody" if AS_ROOT else Account.ours().name
+    name = "nobody" if AS_ROOT else Account.current().name
     async with embedded(home, user=name):
         assert psutil.Process(pid(home)).username() == name
     async with embedded(home):
@@ -321,7 +321,7 @@ async def test_a_path_too_long_for_a_socket(tmp_path: Path) -> None:
         assert joined.host == facts.host == (home / "socket.path").read_text()
         assert len(f"{facts.host}/.s.PGSQL.{facts.port}") < 108
         assert mode(Path(facts.host)) == 0o700
-        assert Path(facts.host).stat().st_uid == plain_account().uid
+        assert Path(facts.host).stat().st_uid == unprivileged_account().uid
         assert await fetch(facts, "select 1") == 1
     assert not Path(facts.host).exists()
     assert not (home / "socket.path").exists()
@@ -335,9 +335,9 @@ async def test_two_users_in_one_process(home: Path) -> None:
     async with embedded(home) as first:
         async with embedded(home) as second:
             assert second == first
-            assert Shared(home).users() == [os.getpid(), os.getpid()]
+            assert ServerUser(home).user_pids() == [os.getpid(), os.getpid()]
         assert await fetch(first, "select 1") == 1
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 @pytest.mark.usefixtures("used_before")
@@ -345,12 +345,12 @@ async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
     async with user(home) as first, user(home) as second:
         running = pid(home)
         assert first.facts["host"] == second.facts["host"]
-        assert sorted(Shared(home).users()) == sorted([first.process.pid, second.process.pid])
+        assert sorted(ServerUser(home).user_pids()) == sorted([first.process.pid, second.process.pid])
         await first.leave()
         assert pid(home) == running
         await second.leave()
-        assert server(home).state() is State.STOPPED
-        assert Shared(home).users() == []
+        assert server(home).state() is ServerState.STOPPED
+        assert ServerUser(home).user_pids() == []
 
 
 @pytest.mark.usefixtures("used_before")
@@ -363,7 +363,7 @@ async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> 
             assert await fetch(facts, "select 1") == 1
             await second.leave()
             assert pid(home) == running
-        assert server(home).state() is State.STOPPED
+        assert server(home).state() is ServerState.STOPPED
 
 
 @pytest.mark.usefixtures("used_before")
@@ -376,8 +376,8 @@ async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Pat
     async with embedded(home) as facts:
         assert pid(home) == running
         assert await fetch(facts, "select 1") == 1
-        assert Shared(home).users() == [os.getpid()]
-    assert server(home).state() is State.STOPPED
+        assert ServerUser(home).user_pids() == [os.getpid()]
+    assert server(home).state() is ServerState.STOPPED
     assert list((home / "users").iterdir()) == []
 
 
@@ -397,7 +397,7 @@ async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
             await together.acquire()
         everybody.set()
     assert len({task.result() for task in tasks}) == 1
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     assert (home / "server.log").read_text().count("ready to accept connections") == 1
 
 
@@ -411,7 +411,7 @@ async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -
     async with asyncio.TaskGroup() as group:
         for _ in range(4):
             group.create_task(use())
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 @pytest.mark.usefixtures("used_before")
@@ -422,10 +422,10 @@ async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the
         try:
             await first.leave()
             assert psutil.pid_exists(child)
-            assert server(home).state() is State.STOPPED
+            assert server(home).state() is ServerState.STOPPED
             async with embedded(home) as facts:
                 assert await fetch(facts, "select 1") == 1
-            assert server(home).state() is State.STOPPED
+            assert server(home).state() is ServerState.STOPPED
         finally:
             os.kill(child, signal.SIGKILL)
 
@@ -466,7 +466,7 @@ async def test_a_cancelled_start_leaves_nothing_behind(home: Path) -> None:
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     assert list(home.glob("data.new.*")) == []
     async with embedded(home) as facts:
         assert await fetch(facts, "select 1") == 1
@@ -486,7 +486,7 @@ async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
     using.cancel()
     with pytest.raises(asyncio.CancelledError):
         await using
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGQUIT])
@@ -497,7 +497,7 @@ async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: 
         await asyncio.to_thread(server(home).crash, how)
         async with embedded(home) as again:  # while the first user is there
             assert await fetch(again, "select count(*) from t") == 1000
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 @pytest.mark.usefixtures("used_before")
@@ -505,7 +505,7 @@ async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> No
     async with embedded(home):
         content = (home / "data" / "postmaster.pid").read_text()
         await asyncio.to_thread(server(home).crash)
-    with subprocess.Popen(["/bin/sleep", "60"], **plain_account().run_as()) as other:
+    with subprocess.Popen(["/bin/sleep", "60"], **unprivileged_account().run_as()) as other:
         try:
             lines = content.splitlines(keepends=True)
             (home / "data" / "postmaster.pid").write_text("".join([f"{other.pid}\n", *lines[1:]]))
@@ -520,7 +520,7 @@ async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> No
 async def test_a_server_started_by_hand_on_the_data_is_not_touched(home: Path) -> None:
     async with embedded(home):
         pass
-    account = plain_account()
+    account = unprivileged_account()
     arguments = ("-c", "listen_addresses=127.0.0.1", "-p", str(free_port()), "-c", "unix_socket_directories=")
     with subprocess.Popen(
         [binaries.wheel_binaries(account) / "postgres", "-D", "/proc/self/cwd", *arguments],
@@ -544,7 +544,7 @@ async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(ho
     async with user(home) as first:
         running = pid(home)
         os.kill(running, signal.SIGTERM)  # a smart shutdown: it goes on while the user's connection is open
-        await eventually(lambda: server(home).state() is State.STOPPING)
+        await eventually(lambda: server(home).state() is ServerState.STOPPING)
         entered = asyncio.Event()
 
         async def use() -> int:
@@ -554,18 +554,18 @@ async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(ho
                 return pid(home)
 
         using = asyncio.create_task(use())
-        await eventually(lambda: os.getpid() in Shared(home).users())
+        await eventually(lambda: os.getpid() in ServerUser(home).user_pids())
         assert not entered.is_set()
         await first.kill()
         assert await using != running
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
 
 
 async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better(home: Path) -> None:
     with pytest.raises(EmbeddedError, match=r"did not start(?s:.*)invalid value for parameter \"shared_buffers\""):
         async with embedded(home, settings={"shared_buffers": "plenty"}):
             pass
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     async with embedded(home) as facts:
         assert await fetch(facts, "select 1") == 1
 
@@ -574,7 +574,7 @@ async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better
 async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_alone(home: Path) -> None:
     async with embedded(home):
         pass
-    elsewhere = lock_file(home / "server.lock")  # as a server in another container, whose pid means nothing here
+    elsewhere = open_lock_file(home / "server.lock")  # as a server in another container, whose pid means nothing here
     assert try_lock(elsewhere, fcntl.LOCK_EX)
     with pytest.raises(EmbeddedError, match=r"still starting after 0\.1 s \(no pid to be seen") as caught:
         async with embedded(home, start_timeout=0.1, stop_timeout=0.1):
@@ -589,15 +589,15 @@ async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_al
 async def test_a_frozen_server_is_stopped_by_force(home: Path) -> None:
     async with embedded(home, stop_timeout=0.2):
         os.kill(pid(home), signal.SIGSTOP)
-    assert server(home).state() is State.STOPPED
+    assert server(home).state() is ServerState.STOPPED
     async with embedded(home) as facts:
         assert await fetch(facts, "select 1") == 1
 
 
 async def test_a_user_that_hangs_while_it_starts_the_server_is_named(home: Path) -> None:
     async with user(home) as first:
-        shared = Shared(home, patience=0.1)
-        holder = Shared(home)
+        shared = ServerUser(home, timeout=0.1)
+        holder = ServerUser(home)
         steps = holder.join(_forever)
         next(steps)
         with pytest.raises(EmbeddedError, match=f"start.lock was held by process {os.getpid()} for more than 0.1 s"):
@@ -611,7 +611,7 @@ def test_an_interrupted_start_gives_the_turn_back_at_once(home: Path, monkeypatc
     def interrupted(delay: float) -> None:
         raise KeyboardInterrupt
 
-    user = Shared(home, patience=0.0)
+    user = ServerUser(home, timeout=0.0)
     with monkeypatch.context() as patch:
         patch.setattr("streamfw_postgres.embedded.steps.time.sleep", interrupted)
         with pytest.raises(KeyboardInterrupt) as caught:
@@ -753,14 +753,14 @@ def closed_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def installed_package() -> Path:
-    return binaries.wheel_binaries(Account.ours()).parents[1]
+    return binaries.wheel_binaries(Account.current()).parents[1]
 
 
 async def test_programs_that_the_account_cannot_reach_are_copied_once(
     home: Path, closed_wheel: Path, open_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = open_directory / "cache"
-    monkeypatch.setattr(binaries, "caches", lambda: (cache,))
+    monkeypatch.setattr(binaries, "cache_directories", lambda: (cache,))
     async with embedded(home) as facts:
         assert await fetch(facts, "select 1") == 1
         program = Path(psutil.Process(pid(home)).exe())
@@ -775,7 +775,7 @@ async def test_programs_that_the_account_cannot_reach_are_copied_once(
     assert {mode(path) for path in copy.rglob("*") if path.is_file()} == {0o755, 0o644}
     assert mode(closed_wheel) == 0o700
     made = copy.stat()
-    assert binaries.wheel_binaries(plain_account()) == program.parent
+    assert binaries.wheel_binaries(unprivileged_account()) == program.parent
     assert copy.stat() == made
 
 
@@ -784,19 +784,19 @@ def test_a_cache_that_others_could_write_to_is_not_used(open_directory: Path, mo
     writable, fine = open_directory / "writable", open_directory / "fine"
     writable.mkdir()
     writable.chmod(0o777)
-    monkeypatch.setattr(binaries, "caches", lambda: (writable, fine))
-    copy = binaries.readable_copy(package, "programs", plain_account())
+    monkeypatch.setattr(binaries, "cache_directories", lambda: (writable, fine))
+    copy = binaries.ensure_readable_copy(package, "programs", unprivileged_account())
     assert copy == fine / "programs"
     assert list(writable.iterdir()) == []
-    monkeypatch.setattr(binaries, "caches", lambda: (writable,))
+    monkeypatch.setattr(binaries, "cache_directories", lambda: (writable,))
     with pytest.raises(EmbeddedError, match=r"writable: .*not ours alone"):
-        binaries.readable_copy(package, "programs", plain_account())
+        binaries.ensure_readable_copy(package, "programs", unprivileged_account())
 
 
 def test_a_copy_that_fails_leaves_nothing(open_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(binaries, "caches", lambda: (open_directory / "cache",))
+    monkeypatch.setattr(binaries, "cache_directories", lambda: (open_directory / "cache",))
     with pytest.raises(EmbeddedError, match="found no place"):
-        binaries.readable_copy(open_directory / "missing", "programs", plain_account())
+        binaries.ensure_readable_copy(open_directory / "missing", "programs", unprivileged_account())
     assert list((open_directory / "cache").iterdir()) == []
 
 

@@ -11,8 +11,8 @@ import pytest
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.inbox.tables import InboxStatements
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.sessions.settings import OURS, open_session
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS, initialize_session
 from tests.postgres.postgres_kit import kit
 from tests.services.postgres import Postgres
 
@@ -84,8 +84,8 @@ async def test_a_lost_claim_only_reads(database: Postgres) -> None:
 async def test_one_plan_serves_all_calls_and_any_size_of_the_table(database: Postgres, name: str) -> None:
     async with kit(database) as on:
         await on.connection.marks().known("c", ["warm"])
-    sql, text = await database.connect(), placed(getattr(InboxStatements, name), "streamfw")
-    await open_session(sql, OURS)
+    sql, text = await database.connect(), with_schema(getattr(InboxStatements, name), "streamfw")
+    await initialize_session(sql, OWN_SESSION_SETTINGS)
     await sql.execute("vacuum analyze streamfw.inbox")
     await sql.execute(f"prepare ours as {text}")
     call = "execute ours ('{{c}}', '{{{}}}', '{{1}}', '{{}}', '{{}}', '{{0}}', '{{9}}', '{{x}}', '{{9}}', '{{}}')"

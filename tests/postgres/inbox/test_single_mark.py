@@ -6,7 +6,7 @@ import pytest
 
 from streamfw.contracts.store.marks import MarkId
 from streamfw_postgres.inbox.tables import InboxStatements
-from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.store.scripts import literal, run_script
 from tests.postgres.postgres_kit import kit
 
@@ -40,7 +40,7 @@ async def test_a_new_mark_runs_few_steps_of_a_kept_plan(store):
 async def test_it_answers_and_stores_as_the_statement_for_several_does(store, keeps_plans):
     marks, sql = store
     prepared = set() if keeps_plans else None
-    several = placed(InboxStatements.EARLY, "streamfw")
+    several = with_schema(InboxStatements.EARLY, "streamfw")
     insert = "insert into streamfw.inbox (consumer, message_id, marked_at, tags, owner) values ('c', 'm', 'epoch', {})"
     stored = ["", *map(insert.format, ["null, null", "null, 'o'", "'{-1}', null", "'{2}', null", "'{2,3}', null"])]
 

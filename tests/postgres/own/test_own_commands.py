@@ -10,7 +10,7 @@ import pytest
 
 from streamfw import App, DeadLetter, subscriber
 from streamfw_postgres import QueueTable
-from streamfw_postgres.own.ddl import ddl_of, usual_table
+from streamfw_postgres.own.ddl import build_ddl, default_table
 from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually
 
@@ -63,7 +63,7 @@ async def test_a_subscriber_runs_on_a_new_table_without_a_warning(database, db, 
     assert code == 0
     await db.execute(sql)
     table, seen = eval(sql.splitlines()[0].removeprefix("-- ")), []
-    assert table == usual_table("mail", form)
+    assert table == default_table("mail", form)
 
     @subscriber(table)
     async def handle(n: int) -> None:
@@ -103,7 +103,7 @@ async def test_the_table_for_an_app_has_the_fields_of_its_handler(database, db, 
 
     app = App(handle, broker=broker_of(database))
     readers = app.broker().routes.readers()
-    await db.execute(ddl_of(readers, app.broker().row_fields(readers), "streamfw"))
+    await db.execute(build_ddl(readers, app.broker().row_fields(readers), "streamfw"))
     async with app.running():
         await app.publish("mail", Mail(None, "a", tags=["x"]))
         await eventually(lambda: seen)

@@ -7,8 +7,8 @@ import pytest
 from streamfw import Message, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw_postgres import QueueTable
-from streamfw_postgres.own.catalog import read_shape
-from streamfw_postgres.own.endings import EndSql
+from streamfw_postgres.own.catalog import read_table_info
+from streamfw_postgres.own.endings import SettleSql
 from streamfw_postgres.own.sql import TableSql
 from tests.helpers import eventually
 
@@ -90,5 +90,5 @@ async def test_a_renewal_that_changes_nothing_keeps_its_row(database, db):
         create trigger z before update on job for each row execute function suppress_redundant_updates_trigger();
         insert into job (locked_until) values (to_timestamp(4e9))""")
     table = jobs("lease")
-    shape = await read_shape(lambda sql, values: db.fetchval(sql, *values), "job")
-    assert await db.fetchval(EndSql(TableSql(table, shape), None).renew(1.0), [1], [4 * 10**15], [4 * 10**15]) == 1
+    shape = await read_table_info(lambda sql, values: db.fetchval(sql, *values), "job")
+    assert await db.fetchval(SettleSql(TableSql(table, shape), None).renew(1.0), [1], [4 * 10**15], [4 * 10**15]) == 1

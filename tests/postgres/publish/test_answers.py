@@ -24,16 +24,16 @@ from streamfw.errors import (
 from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing, Unique
 from streamfw_postgres.publish.drivers import connections_of
-from streamfw_postgres.publish.emit_slots import FRESH, MISSING, READY, EmitSlots
+from streamfw_postgres.publish.emit_slots import CHECK_VALID_SECONDS, MISSING, READY, EmitSlots
 from streamfw_postgres.publish.emitting import emit
 from streamfw_postgres.publish.in_transaction import TransactionPublisher
 from streamfw_postgres.publish.publisher import PostgresPublisher
-from streamfw_postgres.publish.statements import statements_of
+from streamfw_postgres.publish.statements import cached_statements
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.postgres.fakes import caused, session
 from tests.virtual_time import block, in_virtual_time, moment, started
 
-SQL = statements_of("streamfw")
+SQL = cached_statements("streamfw")
 MAX_BODY = 10
 KINDS = [
     ({}, None),
@@ -96,7 +96,7 @@ class Server:
         return [name for name in queues if name not in self.queues]
 
     async def count(self, sql, *values):
-        if sql != SQL.publish_one:
+        if sql != SQL.publish_to_one_queue:
             values = values[-1], *[[one] for one in values[:-1]], None
         name, ids, *columns = values
         return not await self.value(sql, [name] * len(ids), ids, *columns, [0] * len(ids), [name])
@@ -113,7 +113,7 @@ class Server:
 @pytest.mark.parametrize("in_transaction", [False, True])
 @in_virtual_time
 async def test_random_concurrent_calls(in_transaction, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.publish.publisher._MOST", 5)
+    monkeypatch.setattr("streamfw_postgres.publish.publisher._MAX_BATCH_MESSAGES", 5)
     if in_transaction:
         kinds = [one for one in KINDS if one[0] != {"name": "unregistered"}] + [({"unique": Unique("\0")}, Rejected)]
     else:
@@ -170,7 +170,7 @@ async def test_every_caller_gets_an_answer_when_sending_ends(end):
     sent, cancelled, waiting = [await started(server.publish([message(number)])) for number in range(3)]
     cancelled.cancel()
     if end == "cancelled":
-        server.publisher._task.cancel()
+        server.publisher._sender.cancel()
     server.error = RuntimeError() if end == "bug" else BrokerClosed("closed")
     answers = await asyncio.gather(sent, waiting, return_exceptions=True)
     if end == "bug":
@@ -208,7 +208,7 @@ async def test_messages_for_the_log_are_refused_by_name_while_their_slot_is_miss
     slots = EmitSlots(Mock(max_body=MAX_BODY, log_host=None))
     source = Mock(slot_of=lambda _: "own")
     source.name = "b"
-    slots.note(source, "g")
+    slots.register(source, "g")
     messages = [message(1, key="\0"), message(2), message(3, name="b"), message(4, name="b"), message(5)]
     for state, advice in ((MISSING, "'own' is missing in this database"), ("wal_removed", "--drop own")):
         fetch = AsyncMock(side_effect=[2, 0, state])
@@ -232,12 +232,12 @@ async def test_a_publish_relies_on_the_last_answer_of_a_standby(monkeypatch):
     steps = [  # seconds before it, the standby's answers, whether the primary has a sign of the slot, the refusal
         (0, [away], False, "standby does not answer"),
         (0, [away], True, None),
-        (FRESH + 1, [], False, None),
-        (FRESH, [away], False, None),
-        (3 * FRESH, [MISSING], True, "is missing on log_host standby"),
+        (CHECK_VALID_SECONDS + 1, [], False, None),
+        (CHECK_VALID_SECONDS, [away], False, None),
+        (3 * CHECK_VALID_SECONDS, [MISSING], True, "is missing on log_host standby"),
         (0, [away], True, "is missing"),
         (0, [READY], False, None),
-        (FRESH - 1, [], False, None),
+        (CHECK_VALID_SECONDS - 1, [], False, None),
         (2, ["wal_removed"], False, "is lost"),
     ]
     for seconds, answers, role.run.return_value, refusal in steps:

@@ -7,7 +7,14 @@ import pytest
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
-from streamfw_postgres.publish.notifications import CHECK_EVERY, PAUSE, Listener, Notifier, Wakes, notify_at_commit
+from streamfw_postgres.publish.notifications import (
+    LISTENER_CHECK_INTERVAL,
+    MAX_NOTIFY_INTERVAL,
+    Listener,
+    Notifier,
+    WakeRegistry,
+    notify_at_commit,
+)
 from tests.postgres.fakes import session, values_of
 from tests.virtual_time import about, in_virtual_time, moment, now
 
@@ -28,17 +35,17 @@ LONG = "q" * 8000
     ],
 )
 def test_a_payload_wakes_the_sources_of_its_queue_that_do_not_stand_by(payload, woken):
-    wakes = Wakes()
+    wakes = WakeRegistry()
     closed, *sources = [Mock() for _ in range(4)]
     for name, source in zip(("q", "q", "q", LONG), (closed, *sources), strict=True):
         wakes.add(name, source)
     wakes.discard("q", closed)
-    wakes.heard(payload, but=sources[:1])
+    wakes.on_notification(payload, but=sources[:1])
     assert [one.wake.mock_calls for one in (closed, *sources)] == [[], *woken]
-    assert wakes.has_more(sources[:2])
+    assert wakes.has_other_sources(sources[:2])
     for _ in range(2):
         wakes.discard(LONG, sources[2])
-    assert not wakes.has_more(sources[:2])
+    assert not wakes.has_other_sources(sources[:2])
     assert LONG not in wakes
 
 
@@ -53,9 +60,9 @@ async def test_notifications_are_bundled_only_in_a_rush(kind, busy, at_once, is_
     notifier = Notifier(role, "streamfw", Supervisor())
     for _ in range(50):
         for _ in range(at_once):
-            notifier.note("q", kind)
+            notifier.notify("q", kind)
         await asyncio.sleep(0.0009 if is_rush else 0.002)
-    await asyncio.sleep(2 * PAUSE)
+    await asyncio.sleep(2 * MAX_NOTIFY_INTERVAL)
     assert role.fetch.await_count == (7 if is_rush else 50)
 
 
@@ -65,7 +72,7 @@ async def test_few_keys_are_told_to_their_owners_and_many_to_everybody():
     notifier = Notifier(role, "streamfw", Supervisor())
     for queue, keys in {"few": "ab", "many": "abcdefghi", "mixed": ["a", None]}.items():
         for key in keys:
-            notifier.note(queue, "n", here=True, key=key)
+            notifier.notify(queue, "n", is_read_here=True, key=key)
     await moment()
     role.fetch.assert_not_called()
     await notifier.close()
@@ -81,8 +88,8 @@ async def test_closing_waits_a_second_for_a_silent_server():
 
     role = session(fetch=silent)
     notifier = Notifier(role, "streamfw", Supervisor())
-    notifier.note("a", "n")
-    notifier.note("b", "n")
+    notifier.notify("a", "n")
+    notifier.notify("b", "n")
     await moment()
     began = now()
     await notifier.close()
@@ -114,14 +121,14 @@ async def test_a_listener_checks_the_clock_and_begins_again_after_a_gap(end, mon
     ]:
         hear[channel](connection, pid, channel, payload)
         election.heard.assert_called_with(channel, payload, pid)
-    assert told.mock_calls == [call.wakes.all(), call.burst(), call.wakes.heard("n=q", told.candidate.asleep)]
+    assert told.mock_calls == [call.wakes.all(), call.burst(), call.wakes.heard("n=q", told.candidate.standby_sources)]
 
-    await asyncio.sleep(3.5 * CHECK_EVERY)
+    await asyncio.sleep(3.5 * LISTENER_CHECK_INTERVAL)
     told.turned_back.assert_awaited_once_with(about(100))
-    await asyncio.sleep(0.5 * CHECK_EVERY + 0.001)
+    await asyncio.sleep(0.5 * LISTENER_CHECK_INTERVAL + 0.001)
     assert not listener.listening.is_set()
-    assert role.terminate.call_count == told.candidate.leave.call_count == 1
+    assert role.terminate.call_count == told.candidate.leave_election.call_count == 1
     await listener.listening.wait()
-    assert told.wakes.all.call_count == 2
+    assert told.wakes.wake_all.call_count == 2
     await listener.close()
     role.close.assert_awaited_once()

@@ -25,7 +25,7 @@ class Connecting:
 async def test_closing_sends_a_notification_that_was_under_way():
     role = Connecting()
     notifier = Notifier(role, "streamfw", Supervisor())
-    notifier.note("orders", "n")
+    notifier.notify("orders", "n")
     await eventually(lambda: role.asked)
     await notifier.close()
     assert role.asked == [["n=orders"]] * 2
@@ -33,13 +33,13 @@ async def test_closing_sends_a_notification_that_was_under_way():
 
 async def test_the_pauses_after_a_burst_grow_to_the_poll(monkeypatch):
     pauses = []
-    timer = BurstTimer(lambda: None, poll=30)
+    timer = BurstTimer(lambda: None, max_delay=30)
 
     def at_once(pause):
         pauses.append(pause)
-        timer._again(pause)
+        timer._fire(pause)
 
-    monkeypatch.setattr(timer, "_look_in", at_once)
-    timer.begin()
+    monkeypatch.setattr(timer, "_schedule", at_once)
+    timer.restart()
     assert pauses == sorted(pauses)
     assert pauses[-2] < 30 <= pauses[-1]

@@ -347,8 +347,8 @@ async def test_a_removed_group_takes_its_messages_and_the_last_one_leaves_the_qu
 async def test_callers_that_take_longer_than_a_commit_form_two_groups(on: Kit, commit_takes, sizes) -> None:
     await on.open("orders")
     publisher, groups = on.connection._publisher, []
-    stored, publisher._took = publisher._stored, commit_takes
-    publisher._stored = lambda items: groups.append(len(items)) or stored(items)
+    stored, publisher._last_batch_seconds = publisher._store, commit_takes
+    publisher._store = lambda items: groups.append(len(items)) or stored(items)
     sent = [b"%d" % number for number in range(100)]
     assert await asyncio.gather(*(on.connection.publish([outgoing("orders", body)]) for body in sent)) == [()] * 100
     assert (groups, [bytes(row["body"]) for row in await on.rows("body")]) == (sizes, sent)

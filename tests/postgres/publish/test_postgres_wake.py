@@ -11,7 +11,7 @@ import pytest
 from streamfw.broker import Delivery, Settlement
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres.consume.queue_source import QueueSource
-from streamfw_postgres.publish.notifications import Wakes, channel_of
+from streamfw_postgres.publish.notifications import WakeRegistry, channel_of
 from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
@@ -30,7 +30,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 async def _waiting(source: QueueSource) -> asyncio.Task[Sequence[Delivery]]:
     """A fetch that has found nothing and waits."""
     pending = asyncio.create_task(source.fetch(10, BIG))
-    await eventually(lambda: not source._timing.wants_claim and bool(source._signal._waiters))
+    await eventually(lambda: not source._timing.wants_claim and bool(source._wakeup._waiters))
     return pending
 
 
@@ -43,7 +43,7 @@ async def test_a_publish_in_the_process_wakes_at_once(on: Kit) -> None:
 
 async def test_also_by_another_connection_of_the_process(on: Kit, database: Postgres) -> None:
     async with kit(database, poll=30) as other:
-        assert on.connection._waking.wakes is other.connection._waking.wakes
+        assert on.connection._wakeups.wakes is other.connection._wakeups.wakes
         source = await on.open("q")
         pending = await _waiting(source)
         await other.publish("q", b"1")
@@ -53,10 +53,10 @@ async def test_also_by_another_connection_of_the_process(on: Kit, database: Post
 @pytest.mark.parametrize("name", ["q", "ü" * 1000, "x" * 2600, "#=,"])
 async def test_a_notification_wakes_from_another_process(on: Kit, database: Postgres, name: str) -> None:
     async with kit(database, poll=30) as other:
-        other.connection._waking.wakes = Wakes()  # as in another process
+        other.connection._wakeups.wakes = WakeRegistry()  # as in another process
         source = await on.open(name)
-        assert on.connection._waking.listener is not None
-        await on.connection._waking.listener.listening.wait()
+        assert on.connection._wakeups.listener is not None
+        await on.connection._wakeups.listener.listening.wait()
         pending = await _waiting(source)
         await other.publish(name, b"1")
         assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
@@ -70,10 +70,10 @@ async def test_a_notification_wakes_from_another_process(on: Kit, database: Post
 async def test_what_one_process_releases_wakes_the_others(database: Postgres, form: str) -> None:
     """Its workers are slow, and it lets others have what it will not begin soon; the rest stays its own."""
     async with kit(database, form=form, poll=30) as slow, kit(database, form=form, poll=30) as other:
-        slow.connection._waking.wakes = Wakes()  # as in another process
+        slow.connection._wakeups.wakes = WakeRegistry()  # as in another process
         taker, source = await slow.open("q"), await other.open("q")
-        assert other.connection._waking.listener is not None
-        await other.connection._waking.listener.listening.wait()
+        assert other.connection._wakeups.listener is not None
+        await other.connection._wakeups.listener.listening.wait()
         await slow.publish("q", b"1", b"2", b"3")
         taken = await fetch(taker)
         pending = await _waiting(source)
@@ -84,8 +84,8 @@ async def test_what_one_process_releases_wakes_the_others(database: Postgres, fo
 
 async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
     source = await on.open("q")
-    assert on.connection._waking.listener is not None
-    await on.connection._waking.listener.listening.wait()
+    assert on.connection._wakeups.listener is not None
+    await on.connection._wakeups.listener.listening.wait()
     pending = await _waiting(source)
     await on.sql.execute(SILENT)
     await on.sql.execute("select pg_notify($1, '')", channel_of("streamfw"))
@@ -94,13 +94,13 @@ async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
 
 async def test_notifications_are_bundled_and_the_last_one_is_kept(on: Kit, database: Postgres) -> None:
     async with kit(database) as other:
-        other.connection._waking.wakes = Wakes()
+        other.connection._wakeups.wakes = WakeRegistry()
         heard: list[str] = []
         await on.sql.add_listener(channel_of("streamfw"), lambda *args: heard.append(str(args[3])))
         for n in range(50):
             await other.publish("q", str(n).encode())
         last = heard[:]
-        await eventually(lambda: not other.connection._waking._notifier._is_sending)
+        await eventually(lambda: not other.connection._wakeups._notifier._is_sending)
         assert heard[0] == "n=q"
         assert len(last) <= len(heard) < 50
 
@@ -176,14 +176,14 @@ async def test_a_full_subscriber_sends_at_most_2_2_statements_per_100_messages(o
 async def test_a_listener_that_went_deaf_is_replaced_and_wakes_everybody(
     on: Kit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_postgres.publish.notifications.CHECK_EVERY", 0.05)
+    monkeypatch.setattr("streamfw_postgres.publish.notifications.LISTENER_CHECK_INTERVAL", 0.05)
     source = await on.open("q")
-    listener = on.connection._waking.listener
+    listener = on.connection._wakeups.listener
     assert listener is not None
     await listener.listening.wait()
-    pid = listener._role.pid
-    await listener._role.fetch("unlisten *")
+    pid = listener._connection.pid
+    await listener._connection.fetch("unlisten *")
     pending = await _waiting(source)
     await on.sql.execute("select streamfw.publish('q', 'x')")
     assert bodies(await asyncio.wait_for(pending, BEFORE_TIMERS)) == [b"x"]
-    assert listener._role.pid != pid
+    assert listener._connection.pid != pid

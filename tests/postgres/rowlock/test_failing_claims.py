@@ -9,9 +9,9 @@ from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK, RELEASE, Drop, Retry
 from streamfw_postgres.consume.statements import Statements
-from streamfw_postgres.queue import LONGEST_CLAIM
+from streamfw_postgres.queue import MAX_ROWLOCK_CLAIM_SECONDS
 from streamfw_postgres.rowlock.attempt_journal import AttemptJournal
-from streamfw_postgres.rowlock.locked_claims import OwnClaimConnection, nothing
+from streamfw_postgres.rowlock.locked_claims import OwnClaimConnection, write_nothing
 from streamfw_postgres.rowlock.source import MessageTransaction, RowLockSource
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.sessions.dedicated import Cut
@@ -41,12 +41,12 @@ class Process:
         self.host.pool.isolation = isolation
         self.host.poller.next_at = 0
         self.source = RowLockSource(self.host, Subscription("q", attempts=3, **options), 1, LEASE, LOCKS, 1)
-        self.journal = self.source.held.journal
-        self.source._settles = self.source._messages._role = self.journal._role = self.beside
+        self.journal = self.source.open_claims.journal
+        self.source._settle_connection = self.source._messages._connection = self.journal._connection = self.beside
         self.connection = session(execute=None, fetch=None, fetchval=lambda _, ids, *__: ids, _get_statement=None)
         self.role = borrowed(self.connection)
-        for holder in self.source.held.connections.all:
-            holder.role = self.role
+        for holder in self.source.open_claims.connections.all:
+            holder.borrowed = self.role
 
     async def claim(self, *records):
         self.connection.fetch.return_value = list(records)
@@ -72,7 +72,9 @@ async def test_batches_and_serializable_handlers_do_not_run_in_the_transaction_o
 async def test_rows_that_need_care_are_released_and_claimed_by_lease(row, is_locked):
     process = Process()
     assert [one.id for one in await process.claim(record(2), record(1, **row))] == [1, 2] * is_locked
-    assert (call("commit") in process.connection.execute.mock_calls) is process.role.give_back.called is not is_locked
+    assert (
+        (call("commit") in process.connection.execute.mock_calls) is process.role.return_session.called is not is_locked
+    )
     assert process.beside.row.called is process.beside.fetch.called is not is_locked
 
 
@@ -83,23 +85,23 @@ async def test_only_the_successes_of_a_lost_claim_count(fault, caplog):
     source = process.source
     done, retried, succeeding, failing, unbegun = await process.claim(*map(record, range(1, 6)))
     source.pump.release = lambda drop: [unbegun]
-    source._timing.begin_tick()
-    source._range_starts.claimed(0, 5, full=True)
+    source._timing.start_tick()
+    source._cursors.claimed(0, 5, full=True)
     await source.settle([Settlement(done, ACK), Settlement(retried, Retry(after=1))])
     if fault == "cut":
         process.cut()
     elif fault == "suspended":
         block(LEASE + 1)
-        source._lose_what_lapsed()
+        source._check_leases()
     else:
         process.connection.execute.side_effect = Cut(fault) if fault == "cut commit" else BrokerRefused(fault)
-        await asyncio.sleep(LONGEST_CLAIM + 0.001)
+        await asyncio.sleep(MAX_ROWLOCK_CLAIM_SECONDS + 0.001)
     assert [row.lost for row in (succeeding, failing, unbegun)] == [True] * 3
-    assert (process.journal.cut, process.journal.unbegun) == ({done.claim.entry}, {5})
+    assert (process.journal.cut_tokens, process.journal.unstarted_ids) == ({done.claim.journal_token}, {5})
     assert process.role.terminate.called is (fault != "cut")
-    assert bool(source._claimer.unanswered.due) is (fault == "cut commit")
-    assert source._timing.begin_tick() is not None
-    assert source._range_starts.ranges(now())[1] == [0], "the next claim must find the freed rows"
+    assert bool(source._claimer.in_doubt.search_at) is (fault == "cut commit")
+    assert source._timing.start_tick() is not None
+    assert source._cursors.ranges(now())[1] == [0], "the next claim must find the freed rows"
     assert "dead letters of 1 messages were lost" in caplog.text
     late = [Settlement(succeeding, ACK), Settlement(failing, Drop())]
     if fault == "refused commit":
@@ -119,9 +121,9 @@ async def test_a_claim_that_fails_before_its_handlers_counts_nothing(fault):
     process.beside.value.side_effect = lambda *_: faults[fault]()
     with pytest.raises(BrokerUnavailable):
         await process.claim(record(1))
-    (token,) = process.journal.void
-    assert process.beside.count.mock_calls == [call(LOCKS.withdraw, 1, token)] * (fault == "journal")
-    assert not process.journal.cut
+    (token,) = process.journal.void_tokens
+    assert process.beside.count.mock_calls == [call(LOCKS.delete_entry, 1, token)] * (fault == "journal")
+    assert not process.journal.cut_tokens
     assert process.role.terminate.called
     process.beside.value.side_effect = [[]]
     assert await process.claim(record(1))
@@ -152,7 +154,7 @@ async def test_closing_stores_which_handlers_were_interrupted():
     _, running = await process.claim(record(1), record(2))
     running.interrupted = True
     await process.source.close()
-    process.beside.count.assert_awaited_once_with(LOCKS.interrupted, [2])
+    process.beside.count.assert_awaited_once_with(LOCKS.mark_interrupted, [2])
     process.host.available.assert_called_once_with("q")
     process.role.close.assert_awaited_once()
 
@@ -165,8 +167,8 @@ async def test_the_end_of_a_lost_claim_keeps_no_session_and_disturbs_no_later_cl
     await holder.fetch("")
     holder.claim = next_claim
     with pytest.raises(Cut):
-        await holder.end("a lost claim", nothing)
-    assert role.terminate.called is role.give_back.called is (next_claim is None)
+        await holder.end("a lost claim", write_nothing)
+    assert role.terminate.called is role.return_session.called is (next_claim is None)
 
 
 @in_virtual_time
@@ -196,5 +198,5 @@ async def test_a_broken_transaction_of_a_handler_frees_its_row(answers, error, h
             await unit.finish(ACK)
     source.held.lose.assert_called_once_with(claim)
     holder.drop.assert_awaited_once()
-    assert source.held.void.called is not has_begun
+    assert source.held.mark_void.called is not has_begun
     assert holder.connection.terminate.called is has_begun

@@ -80,7 +80,7 @@ async def test_it_ends_with_the_lease_that_counts_instead(on: Kit) -> None:
     await on.publish("q", b"1", b"2")
     got = await fetch(source)
     await ack(source, got[:1])
-    await source.held.lease(got)
+    await source.open_claims.convert_to_leases(got)
     assert await journals(on) == 0
     assert [tuple(r) for r in await on.rows("attempt, recovered")] == [(1, 0)]
     await abandon(source)
@@ -119,7 +119,7 @@ async def test_a_crash_counts_after_claims_with_higher_ids(on: Kit, lost: int, w
     await abandon(source)
     await eventually(lambda: _let_go(on, 0))
     other._timing.tick_at = float("inf")
-    other._range_starts.clear()
+    other._cursors.clear()
     other.wake()
     first, *_ = await asyncio.wait_for(fetch(other, wanted), BEFORE_TIMERS)
     assert (first.id, first.attempt) == (first_id, 2)
@@ -131,7 +131,7 @@ async def test_claims_pass_no_dead_entries(on: Kit, size: int, is_backwards: boo
     """Backwards: priorities and fair queues take rows out of the order of their ids."""
     claims = 200
     source = await opened(on)
-    source._claimer.fold = None  # a tick passes all of them, and the number of ticks depends on the machine
+    source._claimer.fold_journal = None  # a tick passes all of them, and the number of ticks depends on the machine
     priorities = [number * is_backwards for number in range(claims * size)]
     await on.connection.publish([outgoing("q", priority=priority) for priority in priorities])
     async with on.sql.transaction(isolation="repeatable_read"):
@@ -175,8 +175,8 @@ async def test_claims_of_the_living_are_left_alone(on: Kit) -> None:
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1", b"2")
     one = await fetch(source, 1)
-    assert other.held.journal is not None
-    await other.held.journal.fold()
+    assert other.open_claims.journal is not None
+    await other.open_claims.journal.fold()
     assert await journals(on) == 1
     two = await fetch(other, 1)
     await ack(source, one)
@@ -188,19 +188,19 @@ async def test_a_row_that_somebody_holds_is_counted_later(on: Kit) -> None:
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1", b"2")
     await abandoned(on, source)
-    assert other.held.journal is not None
+    assert other.open_claims.journal is not None
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where body = '1' for update")
-        await other.held.journal.fold()
+        await other.open_claims.journal.fold()
         assert await journals(on) == 1
     assert [tuple(r) for r in await on.rows("body, attempt, recovered")] == [(b"1", 0, 0), (b"2", 1, 1)]
-    await other.held.journal.fold()
+    await other.open_claims.journal.fold()
     assert [tuple(r) for r in await on.rows("attempt, recovered")] == [(1, 1), (1, 1)]
     assert await journals(on) == 0
 
 
 async def test_who_hangs_in_the_fold_does_not_stop_the_others(on: Kit, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw_postgres.rowlock.attempt_journal._REFUSALS", 3)
+    monkeypatch.setattr("streamfw_postgres.rowlock.attempt_journal._MAX_REFUSALS", 3)
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1")
     await abandoned(on, source)
@@ -210,8 +210,8 @@ async def test_who_hangs_in_the_fold_does_not_stop_the_others(on: Kit, monkeypat
         assert delivery.attempt == 1
     await ack(other, [delivery])
     await other.flush(asyncio.get_running_loop().time() + PATIENCE)
-    assert other.held.journal is not None
-    await other.held.journal.fold()
+    assert other.open_claims.journal is not None
+    await other.open_claims.journal.fold()
     assert await _empty(on)
 
 
@@ -219,16 +219,16 @@ async def test_a_claim_that_nobody_saw_counts_nothing(on: Kit) -> None:
     """Its journal was written, and the answer did not arrive."""
     source = await opened(on)
     await on.publish("q", b"1")
-    assert source.held.journal is not None
-    note = source.held.journal._sql.note
-    source.held.journal._sql.note = f"with n as ({note}) select 1 / 0 from n"
+    assert source.open_claims.journal is not None
+    note = source.open_claims.journal._sql.write_entry
+    source.open_claims.journal._sql.write_entry = f"with n as ({note}) select 1 / 0 from n"
 
     from streamfw.errors import BrokerError
 
     with pytest.raises(BrokerError):
         await fetch(source)
-    source.held.journal._sql.note = note
-    (token,) = source.held.journal.void
+    source.open_claims.journal._sql.write_entry = note
+    (token,) = source.open_claims.journal.void_tokens
     await on.sql.execute(
         "insert into streamfw.claim_journal select consumer, $1, pg_current_xact_id(), array[id] from streamfw.message",
         token,
@@ -236,7 +236,7 @@ async def test_a_claim_that_nobody_saw_counts_nothing(on: Kit) -> None:
     await source.reopen()
     (delivery,) = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert delivery.attempt == 1
-    assert not source.held.journal.void
+    assert not source.open_claims.journal.void_tokens
     await ack(source, [delivery])
     await eventually(lambda: _empty(on))
 

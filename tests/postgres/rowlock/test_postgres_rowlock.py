@@ -36,7 +36,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 @pytest.fixture
 def endless_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the test ends a claim, however slow the machine is."""
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.LONGEST_CLAIM", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
 
 
 async def opened(on: Kit, name: str = "q", **options: Any) -> RowLockSource:
@@ -310,7 +310,7 @@ async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgre
             "where grp = 'g'",
             total,
         )
-        await on.connection._sources.opened[0].close()
+        await on.connection._sources.subscriptions[0].close()
         app = App(handler, brokers={"default": PostgresBroker(database.dsn, form="rowlock")})
 
         async def others_and_locks() -> int:
@@ -345,7 +345,7 @@ async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     await on.connection.publish([outgoing("q") for _ in range(300)])
     got = await fetch(source, 200)
     slow = await fetch(source, 50)
-    await source.held.lease(slow)
+    await source.open_claims.convert_to_leases(slow)
     await ack(source, got[:100])
     pending = asyncio.create_task(fetch(other, 300))
     await source.close()
@@ -369,12 +369,14 @@ async def test_a_claim_on_its_way_at_stop_lets_go(on: Kit) -> None:
     await on.sql.execute("rollback")
     assert await asyncio.wait_for(pending, BEFORE_TIMERS) == []
     assert await on.locked() == []
-    assert not source.out.rows
+    assert not source.in_flight.rows
     assert await on.sql.fetchval("select count(*) from streamfw.claim_journal") == 0
 
 
 def _waiting(source: RowLockSource) -> bool:
-    return source._claims._lock.locked() or any(h.role._lock.locked() for h in source.held.connections.all)
+    return source._claim_connection._lock.locked() or any(
+        h.borrowed._lock.locked() for h in source.open_claims.connections.all
+    )
 
 
 async def test_when_idle_no_transaction_is_open_and_the_table_is_free(on: Kit) -> None:
@@ -446,8 +448,8 @@ async def test_what_ends_a_claim_never_runs_on_another_connection(on: Kit) -> No
     await on.publish("q", b"1", b"2")
     one, two = await fetch(source)
     await ack(source, [one])
-    claim = source.held.claims.copy().pop()
-    claim.holder._broke = lambda _: None  # the news of the loss is late
+    claim = source.open_claims.claims.copy().pop()
+    claim.holder._on_lost = lambda _: None  # the news of the loss is late
     await _end_session(on, one)
     theirs = await asyncio.wait_for(fetch(other), BEFORE_TIMERS)
     assert bodies(theirs) == [b"1", b"2"]
@@ -508,7 +510,7 @@ async def test_a_process_that_stands_still_loses_its_rows(database: Postgres) ->
         await still.publish("q", b"1")
         (delivery,) = await fetch(source)
         assert await still.locked() == [b"1"]
-        claims = list(source.held.claims)
+        claims = list(source.open_claims.claims)
         for held in claims:
             assert held.timer is not None
             held.timer.cancel()  # what stands still runs no timer
@@ -530,7 +532,7 @@ async def test_a_half_open_peer_does_not_hold_rows_for_long(database: Postgres) 
             names = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
             return tuple([int((await connection.fetchval(f"show {n}")).rstrip("ms")) for n in names])
 
-        idle, interval, count, user = await source.held.connections.all[0].role.run(shown)
+        idle, interval, count, user = await source.open_claims.connections.all[0].borrowed.run(shown)
         assert idle + interval * count <= 60
         assert 0 < user <= 60_000
 
@@ -544,7 +546,7 @@ async def test_an_idle_subscriber_sends_a_statement_a_poll(database: Postgres) -
         idle = asyncio.create_task(fetch(source))
         await eventually(lambda: source._timing.is_idle and on.connection.poller._connection.statements > 1)
         await eventually(
-            lambda: on.connection._waking.listener._election.place == "leader"
+            lambda: on.connection._wakeups.listener._election.place == "leader"
         )  # joining takes statements, once
         before, began = on.connection.sent, now()
         await eventually(lambda: on.connection.sent >= before + 5)
@@ -561,7 +563,7 @@ async def test_what_a_claim_costs(on: Kit, attempts: int | None, statements: int
     await ack(source, await fetch(source, 100))
     await ack(source, await fetch(source, 100))
     await eventually(lambda: _left(on, 700))
-    source._timing.tick_at = source._timing._earliest_tick = now() + 600
+    source._timing.tick_at = source._timing._earliest_tick_at = now() + 600
     before = source.sent
     for left in (600, 500, 400):
         await ack(source, await fetch(source, 100))

@@ -32,7 +32,7 @@ async def sql(database):
 @pytest.fixture
 async def service(database, sql):
     """The role, in a database whose history began with its first version."""
-    await migrations.apply(sql, "streamfw", migrations.Part("history", HISTORY.migrations[:1]))
+    await migrations.apply(sql, "streamfw", migrations.MigrationSeries("history", HISTORY.migrations[:1]))
     await sql.execute("select streamfw.keep_history(30)")
     await migrate(PostgresBroker(database.dsn))
     await PostgresOffsets(database.dsn).migrate()
@@ -77,14 +77,18 @@ async def test_expiring_a_history_needs_the_right_to_delete(sql, service):
 
 @pytest.mark.slow
 async def test_sessions_of_other_roles_are_named_and_counted(own_postgres, monkeypatch):
-    monkeypatch.setattr(migrations, "_PATIENCE", "set local lock_timeout = '50ms';")
+    monkeypatch.setattr(migrations, "_SET_LOCK_TIMEOUT", "set local lock_timeout = '50ms';")
     server, other = own_postgres.facts, await own_postgres.facts.connect()
     await other.execute("create role plain login password 'x'; grant create on database postgres to plain")
-    part = migrations.Part("more", (migrations.Migration(1, "a column", 1, "alter table {schema}.message add n int;"),))
+    part = migrations.MigrationSeries(
+        "more", (migrations.Migration(1, "a column", 1, "alter table {schema}.message add n int;"),)
+    )
     async with kit(replace(server, user="plain", password="x")) as on:
 
         async def counts_agree():
-            return await on.sql.fetchval(limits._ROOM) == await other.fetchval(limits._ROOM)
+            return await on.sql.fetchval(limits._FREE_CONNECTIONS_SQL) == await other.fetchval(
+                limits._FREE_CONNECTIONS_SQL
+            )
 
         await eventually(counts_agree)
         async with other.transaction(isolation="repeatable_read"):

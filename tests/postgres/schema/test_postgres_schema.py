@@ -14,19 +14,19 @@ from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import DeadLetter
 from streamfw_postgres import PostgresBroker, migrate
-from streamfw_postgres.broker import PARTS
+from streamfw_postgres.broker import MIGRATION_SERIES
 from streamfw_postgres.connection import PostgresConnection
-from streamfw_postgres.limits import LONGEST_NAME
+from streamfw_postgres.limits import MAX_NAME_BYTES
 from streamfw_postgres.schema import migrations as book
-from streamfw_postgres.schema.migrations import Migration, Part, check_version
+from streamfw_postgres.schema.migrations import Migration, MigrationSeries, check_version
 from streamfw_postgres.schema.queues import QUEUES
 from tests.helpers import BEFORE_TIMERS
 from tests.postgres.postgres_kit import ack, fetch, kit, outgoing
 from tests.services.postgres import Postgres
 
 MIGRATIONS = QUEUES.migrations
-STEPS = sum(len(part.migrations) for part in PARTS)
-NEXT = QUEUES.newest + 1
+STEPS = sum(len(part.migrations) for part in MIGRATION_SERIES)
+NEXT = QUEUES.newest_version + 1
 EXPAND = Migration(NEXT, "it's more", MIGRATIONS[-1].version, "alter table {schema}.message add column more int;")
 CONTRACT = Migration(NEXT + 1, "less", NEXT, "alter table {schema}.message drop column more;")
 
@@ -57,7 +57,9 @@ async def test_the_plan_is_the_sql_and_changes_nothing(database: Postgres) -> No
 async def test_many_at_once_apply_each_step_once(database: Postgres) -> None:
     applied = await asyncio.gather(*(migrate(PostgresBroker(database.dsn)) for _ in range(5)))
     steps = [step for one in applied for step in one]
-    assert sorted(steps) == sorted(f"{part.name} {m.version}: {m.title}" for part in PARTS for m in part.migrations)
+    assert sorted(steps) == sorted(
+        f"{part.name} {m.version}: {m.title}" for part in MIGRATION_SERIES for m in part.migrations
+    )
 
 
 async def test_two_releases_during_a_migration(database: Postgres) -> None:
@@ -73,12 +75,12 @@ async def test_two_releases_during_a_migration(database: Postgres) -> None:
 
         for _ in range(7):  # beyond the custom plans of prepared statements
             await work(b"before")
-        assert await book.apply(on.sql, "streamfw", Part("queues", (*MIGRATIONS, EXPAND))) == [EXPAND]
+        assert await book.apply(on.sql, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND))) == [EXPAND]
         for _ in range(7):
             await work(b"after")
         async with PostgresBroker(database.dsn).connect() as connection:
             assert (await connection.check()).ok
-        await book.apply(on.sql, "streamfw", Part("queues", (*MIGRATIONS, EXPAND, CONTRACT)))
+        await book.apply(on.sql, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND, CONTRACT)))
         with pytest.raises(BrokerRefused, match="upgrade streamfw"):
             async with PostgresBroker(database.dsn).connect():
                 pass
@@ -89,13 +91,15 @@ async def test_two_releases_during_a_migration(database: Postgres) -> None:
 async def test_a_migration_waits_for_a_lock_without_blocking_everybody_behind_it(
     database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(book, "_PATIENCE", "set local lock_timeout = '100ms';")
+    monkeypatch.setattr(book, "_SET_LOCK_TIMEOUT", "set local lock_timeout = '100ms';")
     async with kit(database) as on:
         other = await database.connect()
         try:
             async with on.sql.transaction():
                 await on.sql.execute("select * from streamfw.message")
-                migrating = asyncio.create_task(book.apply(other, "streamfw", Part("queues", (*MIGRATIONS, EXPAND))))
+                migrating = asyncio.create_task(
+                    book.apply(other, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND)))
+                )
                 assert await asyncio.wait_for(on.publish("q", b"1"), BEFORE_TIMERS) == ()
                 assert not migrating.done()
             assert await migrating == [EXPAND]
@@ -113,25 +117,30 @@ async def test_without_auto_migrate_an_old_schema_is_refused(database: Postgres)
 
 async def test_a_part_has_versions_of_its_own(database: Postgres) -> None:
     """The tables of a feature stop nobody who does not use it."""
-    notes = Part("notes", (Migration(1, "notes", 1, "create table {schema}.note (id int);"),))
+    notes = MigrationSeries("notes", (Migration(1, "notes", 1, "create table {schema}.note (id int);"),))
     async with kit(database) as on:
         assert await book.current_version(on.sql, "streamfw", notes) == (0, 0)
         assert len(await book.plan(on.sql, "streamfw", notes)) == 2
         assert await book.apply(on.sql, "streamfw", notes) == list(notes.migrations)
         assert await book.apply(on.sql, "streamfw", notes) == []
-        later = Part("notes", (*notes.migrations, Migration(2, "more", 2, "alter table {schema}.note add more int;")))
+        later = MigrationSeries(
+            "notes", (*notes.migrations, Migration(2, "more", 2, "alter table {schema}.note add more int;"))
+        )
         assert [m.version for m in await book.apply(on.sql, "streamfw", later)] == [2]
-        assert await book.current_version(on.sql, "streamfw", QUEUES) == (QUEUES.newest, MIGRATIONS[-1].compatible_from)
+        assert await book.current_version(on.sql, "streamfw", QUEUES) == (
+            QUEUES.newest_version,
+            MIGRATIONS[-1].compatible_from,
+        )
         async with PostgresBroker(database.dsn).connect() as connection:
             assert (await connection.check()).ok
 
 
 def test_what_a_release_accepts() -> None:
-    check_version(3, 1, "s", known=3)
-    check_version(5, 3, "s", known=3)
+    check_version(3, 1, "s", known_version=3)
+    check_version(5, 3, "s", known_version=3)
     for version, compatible, said in ((2, 1, "migrate"), (0, 0, "does not exist"), (5, 4, "upgrade")):
         with pytest.raises(BrokerRefused, match=said):
-            check_version(version, compatible, "s", known=3)
+            check_version(version, compatible, "s", known_version=3)
 
 
 @pytest.mark.slow
@@ -176,7 +185,7 @@ async def test_a_schema_that_exists_needs_no_right_to_create_one(database: Postg
 async def test_a_migration_that_waits_names_who_holds_the_lock(
     database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(book, "_PATIENCE", "set local lock_timeout = '50ms';")
+    monkeypatch.setattr(book, "_SET_LOCK_TIMEOUT", "set local lock_timeout = '50ms';")
     async with kit(database) as on:
         other = await database.connect()
         try:
@@ -184,7 +193,7 @@ async def test_a_migration_that_waits_names_who_holds_the_lock(
                 await on.sql.execute("set application_name = 'a report'; select * from streamfw.message")
                 said = r"waits for a lock on its tables, held by pid \d+ \(a report, idle in transaction"
                 with pytest.raises(BrokerUnavailable, match=said):
-                    await book.apply(other, "streamfw", Part("queues", (*MIGRATIONS, EXPAND)), tries=1)
+                    await book.apply(other, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND)), tries=1)
         finally:
             await other.close()
 
@@ -198,7 +207,7 @@ def test_names_too_long_for_an_index_are_refused_at_build() -> None:
 
 async def test_the_longest_name_that_the_build_takes_fits_the_index(database: Postgres) -> None:
     """Of text that does not compress."""
-    name = "".join(random.Random(1).choices(string.ascii_letters + string.digits, k=LONGEST_NAME - 1))
+    name = "".join(random.Random(1).choices(string.ascii_letters + string.digits, k=MAX_NAME_BYTES - 1))
     async with kit(database) as on:
         await on.open(name, "g")
         assert await on.publish(name, b"1") == ()

@@ -13,7 +13,7 @@ from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.settings import parsed
+from streamfw_postgres.settings import parse_settings
 from tests.helpers import eventually
 from tests.services._certificates import make_certificates
 from tests.services.postgres import NEWEST, OLDEST, own
@@ -67,7 +67,7 @@ async def test_a_refused_client_certificate_is_named(services_directory, tmp_pat
 
         async def refused():  # a reset may overtake the server's alert
             with pytest.raises((BrokerRefused, BrokerUnavailable)) as raised:
-                await parsed(url).database().connect("test", {})
+                await parse_settings(url).database().connect("test", {})
             return not raised.value.transient and "check sslcert" in str(raised.value)
 
         await eventually(refused)
@@ -78,7 +78,7 @@ async def test_the_direct_url_may_have_its_own_login(database):
     await database.administer(f"create role {role.user} login password 'another'")
     stale = replace(database, password="stale")
     for direct in (role, stale):
-        way = parsed(stale.dsn, password=database.password, direct_url=direct.dsn).database()
+        way = parse_settings(stale.dsn, password=database.password, direct_url=direct.dsn).database()
         session = await way.connect_direct("test", {})
         assert await session.fetchval("select current_user") == direct.user
         await session.close()

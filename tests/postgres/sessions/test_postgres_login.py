@@ -57,7 +57,7 @@ def other(tmp_path_factory):
 
 async def encrypted(login):
     login = Login(split_url(login)[0]) if isinstance(login, str) else login
-    connection = await login.hosts.first("connecting", lambda place: login.connect(**place), {})
+    connection = await login.hosts.try_each("connecting", lambda place: login.connect(**place), {})
     try:
         return await connection.fetchval("select ssl from pg_stat_ssl where pid = pg_backend_pid()")
     finally:

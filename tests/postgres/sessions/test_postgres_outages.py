@@ -130,7 +130,7 @@ async def test_a_session_that_the_server_may_have_ended_begins_nothing(database:
         got = await fetch(source)
         for delivery in got:
             delivery.claim.until = time.monotonic() - 1
-        source._lose_what_lapsed()
+        source._check_leases()
         assert [delivery.lost for delivery in got] == [True, True]
         again = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
         assert bodies(again) == [b"1", b"2"]
@@ -142,7 +142,7 @@ async def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_is_done_
     database: Postgres, form: Form, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Somebody else has the row by the time the handler succeeds."""
-    monkeypatch.setattr("streamfw_postgres.rowlock.source.IDLE", 1.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.source.MIN_IDLE_TIMEOUT", 1.0)
     runs = 0
 
     def steal() -> None:
@@ -192,7 +192,8 @@ async def test_a_row_that_somebody_has_locked_does_not_hold_up_the_others(on: Ki
         assert [(type(error), error.delivery) for error in errors] == [(SettleBlocked, got[1])]
         errors = await settle(source, (got[3], Retry(60)), (got[4], Retry(60)))
         assert [(type(error), error.delivery) for error in errors] == [(SettleBlocked, got[4])]
-        source._settles._usual = {"lock_timeout": "0"}  # a wait for the known lock would fail the settlement
+        # A wait for the known lock would fail the settlement.
+        source._settle_connection._call_settings = {"lock_timeout": "0"}
         assert [e.delivery for e in await ack(source, [got[1], got[5]])] == [got[1]]
         assert not got[1].lost
     assert not await ack(source, [got[1]])
@@ -220,7 +221,7 @@ async def test_a_publish_that_was_given_up_is_not_sent_later(on: Kit) -> None:
 
 @pytest.mark.slow
 async def test_health_says_that_publishing_fails(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.connecting.reachability.PATIENCE", 0.2)
+    monkeypatch.setattr("streamfw.engine.runtime.connecting.reachability.UNHEALTHY_AFTER_SECONDS", 0.2)
     app = App(brokers={"default": PostgresBroker(database.dsn, auto_migrate=True, command_timeout=3)})
     async with app.running():
         await app.publish("q", 1)
@@ -268,7 +269,7 @@ async def test_leases_of_before_a_clock_that_was_set_back_end_as_they_would_have
     )
     await on.sql.execute("select streamfw.share_keys(streamfw.register_group('ordered', 'g'), 7, 3610, 0, null, 0)")
     for _ in range(2):  # every process does it
-        await on.connection._waking._clock_turned_back(3600)
+        await on.connection._wakeups._on_clock_set_back(3600)
     assert (await on.rows("lease_until between now() and now() + interval '40 s'"))[0][0]
     assert await on.sql.fetchval("select bool_and(owner_until < now() + interval '11 s') from streamfw.consumer")
     (member,) = await on.sql.fetch(
@@ -279,9 +280,9 @@ async def test_leases_of_before_a_clock_that_was_set_back_end_as_they_would_have
 
 def test_a_servers_clock_that_is_set_back_is_noticed() -> None:
     clock = ServerClock()
-    assert [clock.turned_back(theirs, ours) for theirs, ours in ((1000, 0), (1030, 30), (1055, 60))] == [0, 0, 0]
-    assert clock.turned_back(85, 90) == 1000
-    assert clock.turned_back(115, 120) == 0
+    assert [clock.seconds_set_back(theirs, ours) for theirs, ours in ((1000, 0), (1030, 30), (1055, 60))] == [0, 0, 0]
+    assert clock.seconds_set_back(85, 90) == 1000
+    assert clock.seconds_set_back(115, 120) == 0
 
 
 async def test_a_dying_server_that_does_not_agree_to_tls_is_away_and_not_wrongly_configured(database: Postgres) -> None:

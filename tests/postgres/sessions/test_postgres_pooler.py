@@ -50,7 +50,7 @@ async def test_the_pool_mode_is_detected(database, mode, round_robin, idle):
 
 async def test_a_pool_that_grows_during_the_detection_is_detected(database, monkeypatch):
     """Two clients that take turns on two processes would each keep theirs."""
-    asked, runs_in = itertools.count(), pooler._runs_in
+    asked, runs_in = itertools.count(), pooler._runs_in_process
 
     async def growing(session, process):
         if next(asked) != 1:
@@ -59,7 +59,7 @@ async def test_a_pool_that_grows_during_the_detection_is_detected(database, monk
             await states(pooled, 1)
             return await runs_in(session, process)
 
-    monkeypatch.setattr(pooler, "_runs_in", growing)
+    monkeypatch.setattr(pooler, "_runs_in_process", growing)
     with pgbouncer(database, "transaction", server_round_robin=1, default_pool_size=2) as pooled:
         session = await PostgresBroker(pooled.dsn).database().connect("testing", {})
         await session.close()
@@ -142,10 +142,10 @@ async def test_the_direct_url_brings_notifications(database):
     with pgbouncer(database, "transaction") as pooled:
         async with kit(database, url=pooled.dsn, direct_url=database.dsn, poll=60) as on:
             source = await on.open("q")
-            await on.connection._waking.listener.listening.wait()
+            await on.connection._wakeups.listener.listening.wait()
             waiting = asyncio.create_task(fetch(source))
             await on.sql.execute("select streamfw.publish('q', 'x')")
-            await on.sql.execute("select pg_notify($1, 'n=q')", on.connection._waking.channel)
+            await on.sql.execute("select pg_notify($1, 'n=q')", on.connection._wakeups.channel)
             assert bodies(await asyncio.wait_for(waiting, 50)) == [b"x"]
             assert database.password not in repr(on.broker._settings)
 

@@ -255,7 +255,7 @@ async def test_the_connection_limit_of_a_role_or_database_is_told(database: Post
 
 
 async def test_a_driver_says_nothing_of_its_own_insides(on: Kit) -> None:
-    from streamfw_postgres.errors import translated
+    from streamfw_postgres.errors import translate_error
 
     for error in (asyncpg.InternalClientError("cannot switch to state 12"), asyncpg.InterfaceError("is closed")):
-        assert str(translated(error, "settling")) == "Postgres: settling: the connection was lost"
+        assert str(translate_error(error, "settling")) == "Postgres: settling: the connection was lost"

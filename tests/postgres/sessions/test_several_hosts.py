@@ -51,7 +51,7 @@ async def test_each_host_has_the_whole_time_and_only_a_primary_is_remembered(dsn
 
     listed = Hosts(dsn, 10)
     for _ in range(2):
-        await listed.first("connecting", attempt, {})
+        await listed.try_each("connecting", attempt, {})
     assert "".join(tried) == f"abc{again}"
 
 
@@ -78,7 +78,7 @@ async def test_queues_and_the_log_follow_from_one_silent_host_to_the_other(datab
 
 @pytest.mark.slow
 async def test_offsets_pass_a_silent_host(database, hosts, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.offsets._CONNECT", 3)
+    monkeypatch.setattr("streamfw_postgres.offsets._CONNECT_TIMEOUT_SECONDS", 3)
     hosts[0].hang()
     await (await PostgresOffsets(url_of(database, hosts)).connect()).close()
     assert hosts[1].received
@@ -86,7 +86,7 @@ async def test_offsets_pass_a_silent_host(database, hosts, monkeypatch):
 
 async def test_a_host_that_one_caller_has_given_up_comes_last_for_the_next(database, hosts, monkeypatch):
     """The dashboard waits no longer than ``connect_timeout``."""
-    monkeypatch.setattr("streamfw.brokerkit.hosts.SILENT", 0)
+    monkeypatch.setattr("streamfw.brokerkit.hosts.UNRESPONSIVE_SECONDS", 0)
     url = url_of(database, hosts, PRIMARY)
     hosts[0].hang()
     connecting = asyncio.create_task(Database(url, PATIENCE).connect("testing", {}))

@@ -68,7 +68,7 @@ async def test_one_statement_polls_all_idle_queues(database):
             return on.connection.sent - polls.statements == others
 
         await eventually(only_polls, 60)
-        assert on.connection.sessions.lent == 0
+        assert on.connection.sessions.lent_count == 0
         await on.sql.execute(  # without a notification: ready, delayed, and with a lease that ends
             "insert into streamfw.message (consumer, message_id, body, run_at, lease_until) select id, 'm', 'x', "
             "case when id % 4 = 1 then now() + '0.3 s' end, case when id % 4 = 2 then now() + '0.3 s' else now() end "
@@ -87,7 +87,7 @@ async def test_locked_rows_hold_up_no_other_subscriber(database, monkeypatch):
             await on.sql.execute("select from streamfw.message, streamfw.member for update")
             await on.sql.execute("select from streamfw.consumer where id % 2 = 0 for update")
             acks = asyncio.gather(*map(ack, sources, claimed))
-            on.connection.available("q")  # each renews its keys
+            on.connection.notify_available("q")  # each renews its keys
             other = await on.open("other", ordered_by="key")
             await on.publish("other", b"y")
             assert await ack(other, await fetch(other)) == ()
@@ -110,7 +110,7 @@ async def test_leases_are_renewed_together_while_all_other_sessions_are_busy(dat
 
 
 async def test_row_locks_borrow_connections_and_use_leases_beyond_them(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.LONGEST_CLAIM", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
     async with kit(database, form="rowlock", pool_size=6) as on:
         sources = [await on.open("q", f"g{n}") for n in range(10)]
         await on.publish("q", b"x")
@@ -119,14 +119,14 @@ async def test_row_locks_borrow_connections_and_use_leases_beyond_them(database,
         await asyncio.gather(*map(ack, sources, claimed))
         waiting = asyncio.gather(*map(fetch, sources))
         pool = on.connection.sessions
-        await eventually(lambda: not pool.lent and len(pool.settings) <= 3)
+        await eventually(lambda: not pool.lent_count and len(pool.settings_by_session) <= 3)
         assert await on.count() == 0
         await asyncio.gather(*(source.stop() for source in sources), waiting)
 
 
 @pytest.mark.parametrize("settled", [False, True])
 async def test_a_lost_session_is_not_lent_any_more(database, monkeypatch, settled):
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.LONGEST_CLAIM", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
     async with kit(database, form="rowlock", lease=3600) as on:
         source = await on.open("q")
         await on.publish("q", b"x")
@@ -134,9 +134,9 @@ async def test_a_lost_session_is_not_lent_any_more(database, monkeypatch, settle
         if settled:  # the next transaction has begun
             await ack(source, got)
             await source.held.end_all()
-        assert on.connection.sessions.lent == 1
-        await on.sql.execute("select pg_terminate_backend($1)", got[0].claim.holder.role.pid)
-        await eventually(lambda: not on.connection.sessions.lent)
+        assert on.connection.sessions.lent_count == 1
+        await on.sql.execute("select pg_terminate_backend($1)", got[0].claim.holder.borrowed.pid)
+        await eventually(lambda: not on.connection.sessions.lent_count)
 
 
 async def test_an_app_without_room_releases_its_connections_and_makes_do_with_few(database):
@@ -155,7 +155,7 @@ async def test_an_app_without_room_releases_its_connections_and_makes_do_with_fe
 
 async def test_a_limit_that_no_new_session_can_meet_grows(database):
     async with kit(database) as on:
-        role, failures = on.connection.upkeep.role, 0
+        role, failures = on.connection.upkeep.connection, 0
         while True:
             try:
                 await role.fetch("select pg_sleep(0.2)", timeout=0.05)

@@ -2,7 +2,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log, PostgresBroker
 
@@ -22,7 +22,7 @@ class Site:
     async def reader(self, group="g", poll=None, **options):
         self.connection = await self.connect(poll=poll)
         log = await self.connection.open_log(Log("jobs", **options))
-        reader, self.table = await Reader.open(log, self.connection, group), log.table
+        reader, self.table = await SharedReader.open(log, self.connection, group), log.table
         self._stack.push_async_callback(reader.close)
         return reader
 

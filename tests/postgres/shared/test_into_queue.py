@@ -44,7 +44,7 @@ async def test_publishes_during_the_copy_arrive_in_order(site, monkeypatch):
     async def waiting(count):
         return await site.sql.fetchval(WAITING) >= count
 
-    monkeypatch.setattr(into_queue, "_PATIENCE", 0.0)
+    monkeypatch.setattr(into_queue, "_WRITER_WAIT_SECONDS", 0.0)
     monkeypatch.setattr(into_queue, "_STOP_PUBLISHES", into_queue._STOP_PUBLISHES.replace("500ms", "60s"))
     other = await site.database.connect()
     changing = asyncio.create_task(change(site))
@@ -58,7 +58,7 @@ async def test_publishes_during_the_copy_arrive_in_order(site, monkeypatch):
 
 
 async def test_a_transaction_that_stays_open_causes_a_warning(site, monkeypatch, caplog):
-    monkeypatch.setattr(into_queue, "_PATIENCE", 0.0)
+    monkeypatch.setattr(into_queue, "_WRITER_WAIT_SECONDS", 0.0)
     await change(site)
     assert "reach only the log" in caplog.text
     assert await queued(site) == [b"a1"]

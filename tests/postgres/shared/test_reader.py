@@ -10,7 +10,7 @@ from streamfw.broker import Subscription
 from streamfw.contracts.logs import ONLY_FOR, Removed, only_for
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.features.shared import replica, snapshots
-from streamfw.features.shared.reader import Reader
+from streamfw.features.shared.reader import SharedReader
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Headers
 from streamfw.testing.conformance._kit import outgoing
@@ -157,10 +157,10 @@ async def test_partitions_groups_and_seek(site):
 async def test_retention_and_purge(site, caplog):
     reader = await site.reader(keep=timedelta(days=1))
     await site.send("a1", "a2", "a3", "a4")
-    await reader.scanner.look()
+    await reader.scanner.poll_now()
     await site.sql.execute("update streamfw.log_record set stored_at = '2000-01-01' where address < 2")
     await site.table.trim()
-    assert (await take(reader, 1), reader.scanner.gone) == (["a3"], 2)
+    assert (await take(reader, 1), reader.scanner.dropped_count) == (["a3"], 2)
     assert "no longer in the log" in caplog.text
     await site.send("a5", delay=LONG)
     assert await counts(reader) == (1, 0, 1)
@@ -196,7 +196,7 @@ async def test_a_flood_hides_no_key_and_costs_few_statements(site):
 
 
 async def test_snapshots_bound_the_journal(site, monkeypatch):
-    monkeypatch.setattr(replica, "SNAPSHOT_AFTER", 2000)
+    monkeypatch.setattr(replica, "SNAPSHOT_AFTER_BYTES", 2000)
     one, behind = await site.reader(), await site.reader()
     await behind.scanner.close()
     await site.send(*[f"a{number}" for number in range(60)])
@@ -215,8 +215,8 @@ async def test_snapshots_bound_the_journal(site, monkeypatch):
 async def test_a_replica_that_saw_lost_rows_reloads(site):
     one = await site.reader()
     await site.send("a1", "a2")
-    await one.scanner.look()
-    kept = one.replica.seen
+    await one.scanner.poll_now()
+    kept = one.replica.last_row
     assert await take(one) == ["a1", "a2"]
     await one.scanner.close()
     await site.sql.execute("delete from streamfw.journal_row where number > $1", kept)
@@ -240,7 +240,7 @@ async def test_disagreement_fails_health_and_heals(site):
 async def test_a_claim_without_an_answer_is_returned(site):
     reader = await site.reader()
     await site.send("a1")
-    await reader.scanner.look()
+    await reader.scanner.poll_now()
     journal, exchange = reader.replica.journal, reader.replica.journal.exchange
 
     async def cut(seen, stamp, row):
@@ -375,7 +375,7 @@ async def test_a_group_is_a_queue_or_shared(site):
 async def test_a_queue_gets_the_unlisted_messages_of_a_parked_key(site):
     reader = await site.reader()
     await site.send(*["a"] * 10_005, "b")
-    await eventually(lambda: reader.replica.machine.backlog.position(0) == 10_006)
+    await eventually(lambda: reader.replica.machine.backlog.scan_position(0) == 10_006)
     assert await take(reader, 2) == ["a", "b"]
     await (await site.connection.open(Subscription("jobs", "g"))).close()
     assert [one.waiting for one in await site.connection.queues() if one.group == "g"] == [10_004]
@@ -397,7 +397,7 @@ async def test_a_log_that_has_lost_records_is_read_again(site, caplog, running):
 
 async def test_a_restore_under_a_running_reader_is_reported(site, caplog):
     reader = await site.reader()
-    copied = reader.replica.seen
+    copied = reader.replica.last_row
     await site.send("a1", "a2")
     assert len(await take(reader)) == 2
     await site.sql.execute(f"delete from streamfw.journal_row where number > {copied}; delete from streamfw.log_record")
@@ -426,7 +426,7 @@ async def test_the_group_of_an_sqs_queue_is_not_forgotten(site):
 async def test_a_locked_log_or_journal_holds_up_no_queue(site):
     await site.reader()
     connection = await site.connect(command_timeout=120)
-    readers = [await Reader.open(await connection.open_log(Log("jobs")), connection, str(n)) for n in range(6)]
+    readers = [await SharedReader.open(await connection.open_log(Log("jobs")), connection, str(n)) for n in range(6)]
     queue = await connection.open(Subscription("jobs", "queue"))
     async with site.sql.transaction():
         await site.sql.execute(f"lock table streamfw.journal_row; select streamfw.log_locked({site.table.id})")

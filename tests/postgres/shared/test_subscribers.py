@@ -9,7 +9,7 @@ from streamfw import App, Message, Shared, discarding
 from streamfw.broker import Subscription
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.errors import Unsupported
-from streamfw.features.shared.requests import Note
+from streamfw.features.shared.requests import SetAttempts
 from streamfw_postgres import Log
 from tests.helpers import eventually
 
@@ -21,7 +21,7 @@ async def crash(reader, count, *, attempts, recovered):
     """Leave the next messages as a process does that has noted these counts and was killed."""
     held = await reader.receive(count, LONG)
     assert len(held) == count
-    await reader.replica.submit([Note(*one.receipt, attempts, recovered) for one in held])
+    await reader.replica.submit([SetAttempts(*one.receipt, attempts, recovered) for one in held])
     await reader.extend([(one.receipt, AT_ONCE) for one in held])
 
 
@@ -94,7 +94,7 @@ async def test_due_messages_are_those_that_a_stalled_subscriber_would_leave(site
     reader = await site.reader()
     assert not await reader.due_messages()
     await site.send("a")
-    await reader.scanner.look()
+    await reader.scanner.poll_now()
     assert await reader.due_messages()
     (held,) = await reader.receive(1, LONG)
     assert not await reader.due_messages(), "another process is at work on it"

@@ -34,7 +34,7 @@ def test_what_keeps_a_commit_with_an_inbox_from_beginning_the_next_transaction(r
     unit = before_its_commit(fence=(1, 2) if reason == "order" else ())
     unit._commit_and_begin = lambda _: "chained"
     unit.terms = Terms(marks=Mock(are_new=reason != "duplicate", unused=lambda: reason == "unused mark"))
-    unit._pool.is_wanted = lambda: reason == "waiting task"
+    unit._pool.has_waiters = lambda: reason == "waiting task"
     if reason == "pooler":
         unit._prepared = None
     elif reason == "serializable":
@@ -109,6 +109,6 @@ async def test_a_transaction_holds_its_rows_and_its_commit_closes_them(database,
             unit = source.transaction(rows)
             unit.terms = Terms(marks=marks.early("billing", list(ids)) if is_marked else None)
             async with unit:
-                assert source.out.held == {row.id for row in rows}
+                assert source.in_flight.locked_ids == {row.id for row in rows}
                 await unit.finish(ACK)
-            assert (source.out.held, source.out.rows) == (set(), {})
+            assert (source.in_flight.locked_ids, source.in_flight.rows) == (set(), {})

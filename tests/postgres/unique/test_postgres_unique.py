@@ -95,7 +95,7 @@ async def test_a_key_that_is_no_text_leaves_the_others_alone(broker: PostgresBro
 async def test_keys_of_finished_messages_are_removed(
     broker: PostgresBroker, database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unique_keys, "SWEEP", 0.05)
+    monkeypatch.setattr(unique_keys, "SWEEP_INTERVAL", 0.05)
 
     @subscriber("q", workers=10)
     async def done(number: int) -> None: ...

@@ -8,7 +8,7 @@ import pytest
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
 from streamfw.message import Outgoing, Placed, Unique
-from streamfw_postgres.unique.keys import SWEEP, PostgresUniqueMessages, UniqueKeys
+from streamfw_postgres.unique.keys import SWEEP_INTERVAL, PostgresUniqueMessages, UniqueKeys
 from tests.postgres.fakes import locked, session, values_of
 from tests.virtual_time import in_virtual_time, now
 
@@ -44,13 +44,13 @@ async def test_sweeps_read_all_pages_and_end_only_with_their_connection(caplog):
     role = session(value=[BrokerUnavailable("away"), False, True, ["q", "a"], ["q", "b"], None, BrokerClosed("closed")])
     tasks = Supervisor()
     UniqueKeys(role, Mock(), SETTINGS).start_sweeping(tasks)
-    await asyncio.sleep(SWEEP - 1)
+    await asyncio.sleep(SWEEP_INTERVAL - 1)
     assert role.value.await_count == 1
     assert "finished messages failed: away" in caplog.text
-    await asyncio.sleep(SWEEP + 1.01)
+    await asyncio.sleep(SWEEP_INTERVAL + 1.01)
     assert values_of(role.value)[3:] == [("", "")], "publishes get a turn between two pages"
     assert "works again" in caplog.text
-    await asyncio.sleep(3 * SWEEP)
+    await asyncio.sleep(3 * SWEEP_INTERVAL)
     assert values_of(role.value)[4:] == [("q", "a"), ("q", "b"), ()]
     assert not tasks.tasks
 

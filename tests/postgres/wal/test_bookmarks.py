@@ -18,7 +18,7 @@ EMIT = "select pg_logical_emit_message(true, 'sold', '1') from generate_series(1
 
 @pytest.fixture(autouse=True)
 def a_slow_server_stores_the_bookmark_too(monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.wal.bookmarks._STORING", 60.0)
+    monkeypatch.setattr("streamfw_postgres.wal.bookmarks._STORE_TIMEOUT", 60.0)
 
 
 async def finish_all(server, sql, source=ORDERS):

@@ -22,7 +22,7 @@ from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
 from streamfw_postgres import Change, PostgresBroker, SlotWatch, Wal, WalMessages, migrate, slot_watch
 from streamfw_postgres.wal import columns, distribution, reader, readers
-from streamfw_postgres.wal.values import known_types
+from streamfw_postgres.wal.values import built_in_types
 from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.services.postgres import Postgres
 from tests.services.proxy import Proxy
@@ -243,14 +243,14 @@ async def test_nothing_is_confirmed_before_it_was_handled(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also if everything before it ends while the types of its table are looked up."""
-    monkeypatch.setattr(readers, "_SILENT", 3.0)
-    ask = columns.Columns._ask
+    monkeypatch.setattr(readers, "_SILENCE_TIMEOUT", 3.0)
+    ask = columns.RelationCompleter._load_types
 
-    async def slowly(self: columns.Columns, unknown: Any) -> None:
+    async def slowly(self: columns.RelationCompleter, unknown: Any) -> None:
         await asyncio.sleep(0.2)
         await ask(self, unknown)
 
-    monkeypatch.setattr(columns.Columns, "_ask", slowly)
+    monkeypatch.setattr(columns.RelationCompleter, "_load_types", slowly)
     hold, slot = asyncio.Event(), f"{server.database}_both"
     begun = 0
 
@@ -281,9 +281,9 @@ async def test_a_blocked_event_loop_loses_nothing(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Changes that wait in the old connection must not hide those that come again."""
-    monkeypatch.setattr(readers, "_SILENT", 1.0)
-    monkeypatch.setattr(distribution, "_ROOM", 50)
-    monkeypatch.setattr(reader, "_GROUP", 20)
+    monkeypatch.setattr(readers, "_SILENCE_TIMEOUT", 1.0)
+    monkeypatch.setattr(distribution, "_MAX_WAITING", 50)
+    monkeypatch.setattr(reader, "_MAX_BATCH", 20)
     seen: set[int] = set()
     blocked = False
 
@@ -472,7 +472,7 @@ async def test_a_table_that_was_created_again_stops_the_app(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has left the publication, so its changes would be missed in silence."""
-    monkeypatch.setattr(reader, "_STATUS", 0.2)
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.2)
 
     @subscriber(Wal("orders"))
     async def handle(order: Order) -> None: ...
@@ -551,7 +551,7 @@ async def test_a_handler_of_a_lost_change_settles_no_other_one(server: Postgres,
 async def test_a_forgotten_slot_makes_an_app_unhealthy(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slot_watch, "_PAUSE", 0.1)
+    monkeypatch.setattr(slot_watch, "_POLL_INTERVAL_SECONDS", 0.1)
     await sql.execute("select pg_create_logical_replication_slot($1, 'pgoutput')", f"forgotten_{server.database}"[:63])
     app = app_of(server, components=[SlotWatch(max_retained=1_000_000)])
     async with app.running():
@@ -707,7 +707,7 @@ async def test_a_process_that_was_suspended_begins_nothing_old(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch, shards: int, turns: int
 ) -> None:
     """The server has given the log to another process meanwhile."""
-    monkeypatch.setattr(readers, "_SILENT", 3.0)
+    monkeypatch.setattr(readers, "_SILENCE_TIMEOUT", 3.0)
     seen: Counter[int] = Counter()
     before: set[int] = set()
 
@@ -749,9 +749,9 @@ async def test_no_limited_handler_begins_while_another_process_may_have_the_slot
         await server.administer(f'alter database "{server.database}" connection limit 0')
         try:
             await sql.execute(others, server.database)
-            await eventually(lambda: pump.worker_pool.shelf)
+            await eventually(lambda: pump.worker_pool.paused_buffer)
             may_end.set()
-            await eventually(lambda: not any(slot.busy for slot in pump.worker_pool.slots))
+            await eventually(lambda: not any(slot.is_busy for slot in pump.worker_pool.workers))
             assert begun == [1]
         finally:
             may_end.set()
@@ -780,6 +780,6 @@ async def test_a_slot_that_survives_a_failover(server: Postgres, sql: asyncpg.Co
 )
 def test_intervals(text: str, days: int, seconds: float) -> None:
     """Each part may be negative, which the text of a `timedelta` does not know."""
-    kind = known_types()[1186]
+    kind = built_in_types()[1186]
     expected = dt.timedelta(days, seconds)
     assert kind.exact(text.encode()) == expected == msgspec.convert(kind.plain(text.encode()), dt.timedelta)

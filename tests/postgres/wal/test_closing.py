@@ -37,8 +37,8 @@ async def test_a_reader_that_is_stopped_while_it_cleans_up_after_an_error_closes
     async def follow(order: Order) -> None:
         pass
 
-    monkeypatch.setattr(LogReader, "_vouch", fail)
-    monkeypatch.setattr(LogReader, "_watch", end_slowly)
+    monkeypatch.setattr(LogReader, "_keep_lock", fail)
+    monkeypatch.setattr(LogReader, "_monitor_slot", end_slowly)
     async with app_of(server, follow).running():
         await eventually(cleans_up.is_set)
     (stream,) = streams

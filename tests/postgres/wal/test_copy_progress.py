@@ -25,7 +25,7 @@ async def test_the_progress_of_a_snapshot(server, sql, is_large, monkeypatch, ca
     caplog.set_level("INFO")
     reached, go_on = asyncio.Event(), asyncio.Event()
     if is_large:
-        monkeypatch.setattr(copy_progress, "COUNTED", 0)
+        monkeypatch.setattr(copy_progress, "MAX_COUNTED_TABLE_BYTES", 0)
 
     @subscriber(Wal("orders", snapshot=True))
     async def handle(change: Change[Order]) -> None:

@@ -25,7 +25,7 @@ async def test_a_drain_finishes_the_transaction_that_has_begun(server, sql):
     async def handle(order: Order) -> None:
         seen.append(order.id)
         if order.id == 5:
-            await eventually(lambda: pump.source.readers[0].changes.positions.end == 20)
+            await eventually(lambda: pump.source.readers[0].distribution.positions.end == 20)
             arrived.set()
             await eventually(lambda: pump.state == "draining")
 
@@ -43,12 +43,12 @@ async def test_a_drain_finishes_the_transaction_that_has_begun(server, sql):
 
 @newest
 async def test_a_stop_waits_until_a_slow_server_has_the_position(server, sql, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.wal.stream._CLOSING", 60.0)
+    monkeypatch.setattr("streamfw_postgres.wal.stream._CLOSE_TIMEOUT", 60.0)
     handled = asyncio.Event()
 
     @subscriber(Wal("orders"))
     async def handle(order: Order) -> None:
-        await eventually(lambda: not pumps_of(app)[0].source.readers[0].changes.positions.inside)
+        await eventually(lambda: not pumps_of(app)[0].source.readers[0].distribution.positions.is_in_transaction)
         os.kill(sender, signal.SIGSTOP)
         threading.Timer(0.5, os.kill, [sender, signal.SIGCONT]).start()
         handled.set()

@@ -81,7 +81,7 @@ async def test_a_publish_is_refused_while_nobody_could_read_it(server: Postgres,
 async def test_a_named_slot_that_is_dropped_under_an_app_that_only_publishes(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(slot_health, "ON_PRIMARY", 0.02)
+    monkeypatch.setattr(slot_health, "PRIMARY_POLL_INTERVAL", 0.02)
     received: list[int] = []
 
     @subscriber("placed")

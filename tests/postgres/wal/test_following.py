@@ -24,7 +24,7 @@ def server(database):
 @pytest.fixture
 async def readers(server, sql, monkeypatch):
     """Return a function that makes the second reader, whose first `ROWS` changes the first one has handled."""
-    monkeypatch.setattr(following, "_HANDLED", 600)  # or a stalled machine would cause more statements
+    monkeypatch.setattr(following, "_HANDLED_TTL_SECONDS", 600)  # or a stalled machine would cause more statements
 
     def reader(slot, seen, mode="claim", workers=4, **options):
         @subscriber(Wal("orders", slot=f"{server.database}_{slot}", publication="orders"), workers=workers)
@@ -48,19 +48,19 @@ def acked(app):
 
 @pytest.mark.parametrize("mode", ["claim", "done"])
 async def test_a_follower_asks_in_bulk_and_takes_over(readers, sql, mode, monkeypatch):
-    seen, statements, answers = [], [], marks._answers
-    monkeypatch.setattr(marks, "_answers", lambda *given: statements.append(given) or answers(*given))
+    seen, statements, answers = [], [], marks._fetch_results
+    monkeypatch.setattr(marks, "_fetch_results", lambda *given: statements.append(given) or answers(*given))
     app = readers(seen, mode=mode)
     async with app.running():
         await eventually(lambda: acked(app) == ROWS, 60)
         assert not seen
         assert len(statements) < ROWS / 20
         (reader,) = pumps_of(app)[0].source.readers
-        assert reader._stream.leisurely
+        assert reader._stream.reads_slowly
         await sql.execute(INSERT, ROWS + 1, ROWS + 20)
         await eventually(lambda: acked(app) == ROWS + 20, 60)
         assert sorted(seen) == list(range(ROWS + 1, ROWS + 21))
-        assert not reader._stream.leisurely
+        assert not reader._stream.reads_slowly
 
 
 async def test_a_follower_passes_only_what_is_handled(readers, sql):

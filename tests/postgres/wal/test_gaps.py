@@ -31,8 +31,8 @@ repetition = partial(pytest.param, marks=pytest.mark.repetition)
 
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch):
-    monkeypatch.setattr(reader, "_STATUS", 0.3)
-    monkeypatch.setattr(slot_watch, "_PAUSE", 0.3)
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.3)
+    monkeypatch.setattr(slot_watch, "_POLL_INTERVAL_SECONDS", 0.3)
 
 
 @pytest.fixture
@@ -195,7 +195,7 @@ async def test_a_failover_is_a_gap_unless_it_has_lost_nothing(case, reported):
 
 @pytest.mark.parametrize("way", ["cut off", repetition("paused"), repetition("awaited")])
 async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeypatch):
-    looks, look = [], reader.StandbyLag.look
+    looks, look = [], reader.StandbyLag.check
 
     async def counted(*arguments):
         await look(*arguments)
@@ -206,7 +206,7 @@ async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeyp
         looks.clear()
         await eventually(lambda: len(looks) > 5, 60)
 
-    monkeypatch.setattr(reader.StandbyLag, "look", counted)
+    monkeypatch.setattr(reader.StandbyLag, "check", counted)
     async with pair() as servers:
         await servers.configure(sync_slots=way == "awaited", hold_back=way == "awaited")
         await servers.primary.execute(TABLE)
@@ -259,7 +259,7 @@ async def test_the_wait_for_a_standby_is_named_long_before_health_fails(way, com
 
 
 async def test_status_asks_the_server_whether_the_log_waits_for_a_crashed_primary(command, monkeypatch):
-    monkeypatch.setattr(reader, "_STATUS", 600)  # so the reader looks only once for each connection
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 600)  # so the reader looks only once for each connection
 
     async def status():
         (group,) = (row for row in json.loads(await command(shop.app(), "status", "--json")) if row["group"])

@@ -44,7 +44,7 @@ async def test_subscribers_whose_slots_look_alike_keep_their_gaps(server, sql, c
 
 @newest
 async def test_a_surplus_slot_that_is_missing_is_a_gap(server, sql, command, monkeypatch):
-    monkeypatch.setattr(reader, "_STATUS", 0.3)
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.3)
     shop = Shop(server.dsn, server.database, shards=2)
     await command(Shop(server.dsn, server.database, shards=3).app(), "postgres", "wal")
     await sql.execute("insert into orders select g, 'tea' from generate_series(1, 20) g")

@@ -6,8 +6,8 @@ from itertools import takewhile
 import pytest
 
 from streamfw_postgres.wal.pgoutput import LogicalMessage, Transaction
-from streamfw_postgres.wal.positions import Positions
-from streamfw_postgres.wal.progress import Bookmark, Progress
+from streamfw_postgres.wal.positions import ReaderPositions
+from streamfw_postgres.wal.progress import Bookmark, TransactionProgress
 
 LARGE = Transaction(lsn=900, committed_at=5.0, xid=7)
 
@@ -17,21 +17,21 @@ def change(place, lsn, transaction=LARGE):
 
 
 def skipped(bookmark, changes):
-    progress = Progress()
+    progress = TransactionProgress()
     progress.resume(bookmark)
-    return list(filter(progress.skips, changes))
+    return list(filter(progress.should_skip, changes))
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_exactly_the_settled_beginning_is_skipped(seed):
     chance = random.Random(seed)
-    positions = Positions(0)
+    positions = ReaderPositions(0)
     changes = []
     for first in range(0, 50, 5):  # the places in between are those of unwanted changes
         run = [change(place, place // 3) for place in range(first, first + chance.randint(1, 5))]
-        positions.progress.add(positions.number(len(run)), run)
+        positions.progress.add(positions.allocate_numbers(len(run)), run)
         changes += run
-    positions.hold()
+    positions.track_allocated()
     settled = set()
     for number in sorted(range(len(changes)), key=lambda number: number + chance.uniform(0, 12)):
         settled.add(changes[number])

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, DeadLetter, Drop, Message, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.memory import MemoryBroker
 from streamfw.message import LEFT_OUT
 from streamfw_postgres import PostgresBroker, Wal, WalMessages
@@ -119,7 +119,7 @@ def test_a_damaged_row_is_an_error(data):
 async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp_path):
     """The marks of an earlier release count, and it understands ours."""
     urls = {"memory": "memory://", "sqlite": f"sqlite:///{tmp_path}/marks.db"}
-    inbox, scope = Inbox(), Scope("app", "default", 600)
+    inbox, scope = Inbox(), MarkScope("app", "default", 600)
 
     def mark(identity, at, timed=True):
         change = feed.WalDelivery(name="t", body=b"", message_id=identity, timestamp=at, number=0, shard=0, size=0)
@@ -167,7 +167,7 @@ async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql,
 
 @newest
 async def test_the_tables_of_an_earlier_release_need_no_migration(server, sql, caplog, monkeypatch):
-    monkeypatch.setattr(reader, "_STATUS", 0.05)
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.05)
     await Follower(server).run(sql)
     await sql.execute("drop table streamfw.slot_record, streamfw.slots_migration")
     name = (await made(sql))[0]

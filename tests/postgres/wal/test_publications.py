@@ -111,7 +111,7 @@ async def test_a_publication_of_an_older_release_is_ours(server, sql, name):
     ],
 )
 async def test_later_ddl_that_breaks_writes_fails_health(server, sql, monkeypatch, ddl):
-    monkeypatch.setattr(reader, "_STATUS", 0.05)
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.05)
     await sql.execute(PARTED.format("primary key"))
     async with Follower(server, "t").running() as app:
         await sql.execute(ddl)

@@ -140,7 +140,7 @@ async def test_a_process_that_stands_by_notices_the_new_number(server, sql, monk
         return False
 
     monkeypatch.setattr("streamfw_postgres.wal.reader.LogReader._take_shard", another_is_faster)
-    monkeypatch.setattr("streamfw_postgres.wal.reader._STATUS", 0.1)
+    monkeypatch.setattr("streamfw_postgres.wal.reader._STATUS_INTERVAL", 0.1)
     mirror = Mirror(server)
     app = mirror.app(1)
     refused = asyncio.create_task(_until_refused(app))

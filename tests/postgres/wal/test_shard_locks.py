@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.wal.shards import Share
+from streamfw_postgres.wal.shards import ShardShare
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ class Interrupted(DedicatedConnection):
 @pytest.fixture
 async def shares(database):
     roles = [Interrupted("locking", lambda purpose, settings: database.connect(), 60) for _ in range(2)]
-    yield [Share(role, "slot", 4) for role in roles]
+    yield [ShardShare(role, "slot", 4) for role in roles]
     for role in roles:
         await role.close()
 

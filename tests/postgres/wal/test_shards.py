@@ -13,7 +13,7 @@ from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw_postgres import Change, Wal
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.wal.reader import _READER
+from streamfw_postgres.wal.reader import _SLOT_AND_START_TIME
 from streamfw_postgres.wal.shards import _MEMBERS
 from tests.helpers import eventually, pumps_of
 from tests.services.postgres import Postgres
@@ -103,7 +103,7 @@ async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sq
     async def rests():
         statements.clear()
         await eventually(lambda: statements.count(_MEMBERS) >= 4)
-        return _READER not in statements
+        return _SLOT_AND_START_TIME not in statements
 
     async with member().running() as first, member().running() as second:
         await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))

@@ -14,7 +14,7 @@ from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.integrations.sync import SyncApp
 from streamfw.outbox import Outbox
-from streamfw.util.waiting import run_here
+from streamfw.util.waiting import run_in_this_thread
 from streamfw_postgres import PostgresBroker, Wal
 from streamfw_postgres.capture import capture, create_missing
 from streamfw_postgres.publish import emit_slots
@@ -105,7 +105,7 @@ async def follow(servers: Pair, block: str, conninfo: str) -> list[Any]:
 async def test_the_recipe_keeps_the_existing_slots_of_wal_and_an_outbox(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failover, "LOOK_EVERY", 0.2)
+    monkeypatch.setattr(failover, "CHECK_INTERVAL", 0.2)
     caplog.set_level("INFO", "streamfw.postgres")
     *steps, synced, promote = re.findall(r"```sql\n(.*?)```", PAGE.read_text(), re.DOTALL)
     async with pair() as servers:
@@ -145,7 +145,7 @@ async def test_the_recipe_keeps_the_existing_slots_of_wal_and_an_outbox(
 async def test_the_primary_alone_shows_what_a_standby_lacks(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failover, "LOOK_EVERY", 0.1)
+    monkeypatch.setattr(failover, "CHECK_INTERVAL", 0.1)
     caplog.set_level("INFO", "streamfw.postgres")
     async with pair() as servers:
         await servers.configure(feedback=False, hold_back=True)
@@ -165,7 +165,7 @@ async def test_the_primary_alone_shows_what_a_standby_lacks(
 async def test_an_outbox_refuses_messages_without_its_slot_on_the_standby(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(emit_slots, "FRESH", 3600.0)  # so only a running app notices a loss
+    monkeypatch.setattr(emit_slots, "CHECK_VALID_SECONDS", 3600.0)  # so only a running app notices a loss
     async with pair() as servers:
         await servers.configure(physical_slot=False)
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn, servers.log_host)
@@ -177,7 +177,7 @@ async def test_an_outbox_refuses_messages_without_its_slot_on_the_standby(
             assert text in web.health().components["outbox_slots"].detail and not web.health().ok
             with psycopg.connect(shop.url) as sql, pytest.raises(Unroutable, match=text):
                 # As Django does it: no app runs, and there is no event loop.
-                await asyncio.to_thread(run_here, shop.web().publish("placed", 0, using=sql), False)
+                await asyncio.to_thread(run_in_this_thread, shop.web().publish("placed", 0, using=sql), False)
 
         async with (web := shop.web()).running():
             await is_refused(web, "is missing on log_host")

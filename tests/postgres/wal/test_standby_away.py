@@ -11,7 +11,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.errors import Unroutable
-from streamfw.util.waiting import run_here
+from streamfw.util.waiting import run_in_this_thread
 from streamfw_postgres import SlotWatch, Wal
 from streamfw_postgres.wal import catch_up
 from tests.helpers import eventually
@@ -55,7 +55,7 @@ async def test_an_outbox_refuses_messages_before_its_first_slot_although_the_sta
                 await web.publish("placed", 0)
             assert not web.health().ok
         with psycopg.connect(shop.url) as sql, pytest.raises(Unroutable, match="does not answer"):
-            await asyncio.to_thread(run_here, shop.web().publish("placed", 0, using=sql), False)
+            await asyncio.to_thread(run_in_this_thread, shop.web().publish("placed", 0, using=sql), False)
         await servers.standby.start()
         await shop.prepare(shop.worker(tables=False))
         await servers.standby.stop()
@@ -71,7 +71,7 @@ async def test_an_outbox_refuses_messages_before_its_first_slot_although_the_sta
 async def test_preparing_the_log_does_not_wait_for_a_standby(
     silently: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "_PATIENT", 3600.0)
+    monkeypatch.setattr(catch_up, "_TIMEOUT", 3600.0)
     caplog.set_level("INFO", "streamfw.postgres")
     async with pair() as servers:
         await servers.configure(sync_slots=True, hold_back=True)

@@ -32,7 +32,7 @@ def counted(monkeypatch, owner, name):
 
 @newest
 async def test_a_chunk_of_large_rows_is_bounded(server, sql, monkeypatch):
-    monkeypatch.setattr(copying, "_BYTES", 100_000)
+    monkeypatch.setattr(copying, "_MAX_CHUNK_BYTES", 100_000)
     chunks = counted(monkeypatch, distribution.Distribution, "put_copies")
     await sql.execute("insert into orders select g, repeat('x', g / 50 % 2 * 30000) from generate_series(1, 140) g")
     await sql.execute("update orders set item = repeat('x', 110000) where id = 1")
@@ -62,7 +62,7 @@ async def test_prefetched_changes_count_against_max_bytes(server, sql, monkeypat
 
 @newest
 async def test_the_rows_of_a_transaction_are_decoded_and_shared_out_together(server, sql, monkeypatch):
-    decoded, puts = counted(monkeypatch, pgoutput.Decoder, "read"), counted(monkeypatch, routes.Feed, "put")
+    decoded, puts = counted(monkeypatch, pgoutput.PgoutputDecoder, "read"), counted(monkeypatch, routes.Feed, "put")
     seen = []
 
     @subscriber(Wal("orders"))
@@ -98,16 +98,16 @@ async def test_the_id_of_a_copied_row_fits_any_broker(server, sql):
 
 @newest
 async def test_other_tables_cost_no_review_each(server, sql, monkeypatch):
-    reviews = counted(monkeypatch, routes, "review")
-    monkeypatch.setattr(reader, "_STATUS", 600)
+    reviews = counted(monkeypatch, routes, "review_publication")
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 600)
     await server.administer("create publication p for all tables")
     await Follower(server, publication="p").run(sql, ";".join(f"create table t{n} as select 1" for n in range(20)))
     assert len(reviews) <= 2
 
 
 async def test_a_locked_table_holds_up_no_other_one(server, sql, monkeypatch, caplog):
-    monkeypatch.setattr(reader, "_STATUS", 0.05)
-    reviews = counted(monkeypatch, routes, "review")
+    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.05)
+    reviews = counted(monkeypatch, routes, "review_publication")
     await sql.execute("create table t (id int primary key); create table u (id int primary key)")
     await sql.execute("create publication p for table orders, t where (id > 0), u")
     follower, other = Follower(server, publication="p"), await server.connect()
@@ -125,7 +125,7 @@ async def test_a_locked_table_holds_up_no_other_one(server, sql, monkeypatch, ca
 
 @newest
 async def test_old_descriptions_of_a_table_are_forgotten(server, sql, monkeypatch):
-    calls, follower = counted(monkeypatch, routes.Routes, "prepare"), Follower(server)
+    calls, follower = counted(monkeypatch, routes.TableRoutes, "prepare"), Follower(server)
     async with follower.running():
         await sql.execute(f"{ORDER}; truncate orders;" * 30)
         await caught_up(sql)
@@ -136,7 +136,7 @@ async def test_old_descriptions_of_a_table_are_forgotten(server, sql, monkeypatc
 
 @newest
 async def test_a_server_that_decodes_in_silence_gets_more_time(server, sql, monkeypatch, caplog):
-    monkeypatch.setattr(readers, "_SILENT", 1.2)
+    monkeypatch.setattr(readers, "_SILENCE_TIMEOUT", 1.2)
     streams, follower = counted(monkeypatch, reader.LogReader, "_distribute"), Follower(server)
     async with follower.running():
         error = None
@@ -183,7 +183,7 @@ def own_database(own_postgres):
 @pytest.mark.parametrize("server", ["own_database"], indirect=True)
 async def test_a_new_slot_waits_for_a_long_transaction_and_names_it(server, sql, monkeypatch, caplog):
     """The warning names the five oldest transactions. On a shared server, those could belong to other tests."""
-    monkeypatch.setattr(setup, "_SLOW", 2.0)
+    monkeypatch.setattr(setup, "_WARN_AFTER", 2.0)
 
     @subscriber(Wal("orders"))
     async def take(row: dict) -> None: ...
@@ -193,7 +193,7 @@ async def test_a_new_slot_waits_for_a_long_transaction_and_names_it(server, sql,
         async with App(take, name=server.database, broker=broker).running():
             pass
 
-    creations = counted(monkeypatch, readers, "create")
+    creations = counted(monkeypatch, readers, "create_missing")
     async with sql.transaction():
         await sql.execute(ORDER)
         starting = asyncio.create_task(start())

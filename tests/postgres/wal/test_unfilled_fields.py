@@ -45,8 +45,8 @@ class Computing(pydantic.BaseModel):
 @pytest.mark.parametrize("row", [Contact, Plain, Aliased, Computing])
 def test_only_a_field_that_needs_a_column_is_named(row):
     before = {"id", "email", "phone"}
-    assert RowType(row).unfilled(before, set()) == []
-    assert RowType(row).unfilled({"id", "mail", "phone"}, before) == ["email"]
+    assert RowType(row).unfilled_fields(before, set()) == []
+    assert RowType(row).unfilled_fields({"id", "mail", "phone"}, before) == ["email"]
 
 
 @newest

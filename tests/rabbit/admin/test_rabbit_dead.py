@@ -16,7 +16,7 @@ from aiormq.abc import AbstractChannel, ChannelFrame, DeliveredMessage
 from streamfw.errors import BrokerClosed, BrokerRefused, Unroutable
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Outgoing
 from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
-from streamfw_rabbit.admin.dead_letters import adopt, looking
+from streamfw_rabbit.admin.dead_letters import adopt_dead_letters, browse_queue
 from streamfw_rabbit.amqp.channel import Properties, Receipts
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.connection import RabbitConnection
@@ -40,7 +40,7 @@ async def test_a_stream_has_no_dead_letters_to_take(connection: RabbitConnection
     letters = await connection.dead_letters(stream)
     with pytest.raises(BrokerRefused, match=f"'{stream}' is a stream"):
         await letters.list()
-    assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
+    assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
 
 
 @pytest.mark.parametrize("part", ["message properties", "header table"])
@@ -75,7 +75,7 @@ async def test_a_letter_that_cannot_be_read_stops_nobody(
         assert [delivery.body for delivery in taken] == [b"1", b"2"]
         assert (taken[0].message_id, dict(taken[0].headers)) == (identity, headers)
         await taker.acknowledge(taken)
-    assert connection.consuming.connects == 1
+    assert connection.consuming.connection_count == 1
 
 
 @pytest.fixture
@@ -89,8 +89,8 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         found.append(names.get(method, str(method)))
         return real(queue, frame)
 
-    real = WriteQueue._look
-    monkeypatch.setattr(WriteQueue, "_look", look)
+    real = WriteQueue._inspect_frame
+    monkeypatch.setattr(WriteQueue, "_inspect_frame", look)
     return found
 
 
@@ -132,7 +132,7 @@ async def test_taking_over_does_not_take_a_round_trip_a_letter(
         async with member(connection, dead, "first") as first:
             await first.acknowledge(await first.take(100))
             await other.left(dead, 0)
-            adopting = source_of(first)._setup._adopting
+            adopting = source_of(first)._setup._adopt_task
             assert adopting is not None
             await adopting
         assert written.count("get") == 6, "three pages of 32, one of 4, and twice that there are no more"
@@ -169,7 +169,7 @@ async def test_what_cannot_be_taken_over_stays(connection: RabbitConnection, oth
     async with member(connection, name, dead_letter=f"{name}.dead"):
         assert await send(connection, *(outgoing(f"{name}.dead") for _ in range(3))) == [None] * 3
         with pytest.raises(Exception, match="is gone"):
-            await adopt(connection.consuming, connection.publisher, f"{name}.dead", "no.such.queue")
+            await adopt_dead_letters(connection.consuming, connection.publisher, f"{name}.dead", "no.such.queue")
         await other.left(f"{name}.dead", 3)
 
 
@@ -212,7 +212,7 @@ async def test_somebody_elses_queue_of_the_name_is_not_taken_over(connection: Ra
         (delivery,) = await taker.take(1)
         assert delivery.body == b"ours"
         await taker.acknowledge([delivery])
-        assert await adopt(connection.consuming, connection.publisher, name, f"{name}.shop") == 0
+        assert await adopt_dead_letters(connection.consuming, connection.publisher, name, f"{name}.shop") == 0
     await other.left(name, 1)
 
 
@@ -324,7 +324,7 @@ async def test_a_queue_that_goes_while_it_is_looked_at(connection: RabbitConnect
     queue = await other.declare(new_name())
 
     async def look() -> None:
-        async with looking(connection.consuming, queue) as table:
+        async with browse_queue(connection.consuming, queue) as table:
             assert table is not None
             await other.delete(queue)
             await table.take(5)

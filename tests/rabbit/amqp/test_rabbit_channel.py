@@ -18,7 +18,7 @@ from streamfw_rabbit.amqp.channel import NACKED, OPEN, SEQUENCE_HEADER, Properti
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.amqp.fast_channel import FastChannel
 from streamfw_rabbit.amqp.library_channel import LibraryChannel
-from streamfw_rabbit.errors import AccessRefused, ChannelGone, Closed, NotFound, TopologyMismatch
+from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason, NotFound, TopologyMismatch
 from tests.helpers import eventually
 from tests.rabbit.rabbit_kit import Tap, TransportName, ended, publish, rig, send
 from tests.services.proxy import Proxy
@@ -176,9 +176,9 @@ async def test_a_thousand_publishes_are_one_write(rabbit: Rabbit, transport: Tra
         await r.queue()
         channel = await r.channel(confirms=True)
         told: list[int] = []
-        channel.on_answers = lambda: told.append(channel.unconfirmed)
+        channel.on_confirms = lambda: told.append(channel.unconfirmed)
         receipts = send(channel, "q", *[b"x" * 100] * 1000)
-        assert (channel.unconfirmed, channel.unconfirmed_bytes, receipts.left) == (1000, 100_000, 1000)
+        assert (channel.unconfirmed, channel.unconfirmed_bytes, receipts.pending_count) == (1000, 100_000, 1000)
         assert await receipts.wait() == [None] * 1000
         assert (channel.unconfirmed, channel.unconfirmed_bytes) == (0, 0)
         assert channel.counters.publishes == 1000
@@ -231,21 +231,21 @@ async def test_a_receipt_that_was_given_up_on_takes_its_answer_quietly(
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
-        await eventually(lambda: receipts.left == 0)
+        await eventually(lambda: receipts.pending_count == 0)
         assert await receipts.wait() == [None, None]
 
 
 async def test_receipts() -> None:
     receipts = Receipts(3)
-    assert receipts.answers == [OPEN] * 3
-    receipts.answer(1, None)
+    assert receipts.results == [OPEN] * 3
+    receipts.set_result(1, None)
     waiting = asyncio.create_task(receipts.wait())
     await asyncio.sleep(0)
-    receipts.answer(1, NACKED)  # a place is answered once
-    receipts.answer(0, NACKED)
+    receipts.set_result(1, NACKED)  # a place is answered once
+    receipts.set_result(0, NACKED)
     await asyncio.sleep(0)
-    assert (receipts.left, waiting.done()) == (1, False)
-    receipts.answer(2, None)
+    assert (receipts.pending_count, waiting.done()) == (1, False)
+    receipts.set_result(2, None)
     assert await waiting == [NACKED, None, None]
     assert await receipts.wait() == [NACKED, None, None]
     assert await Receipts(0).wait() == []
@@ -259,7 +259,7 @@ async def test_publishing_needs_confirms(rabbit: Rabbit, transport: TransportNam
         channel, receipts = await r.channel(confirms=True), Receipts(1)
         with pytest.raises(IndexError):
             channel.publish("", "q", Properties(), b"", receipts, 1)
-        receipts.answer(0, NACKED)
+        receipts.set_result(0, NACKED)
         with pytest.raises(ValueError, match="place 0 of the receipts has its answer"):
             channel.publish("", "q", Properties(), b"", receipts)
 
@@ -269,7 +269,7 @@ async def test_an_exchange_that_is_not_there_closes_the_channel(rabbit: Rabbit, 
     async with rig(rabbit, transport) as r:
         channel = await r.channel(confirms=True)
         [answer] = await publish(channel, "k", b"", exchange="missing")
-        assert isinstance(answer, Closed)
+        assert isinstance(answer, CloseReason)
         assert (answer.kind, answer.code) == ("channel", 404)
         assert channel.closed == answer
         assert channel.unconfirmed == 0
@@ -489,9 +489,9 @@ async def test_writing_all_around_a_close_does_not_cost_the_connection(
                     closing.add(asyncio.create_task(channel.close()))
                 await asyncio.sleep(0 if place % 3 else 0.0003)
             for late in range(place, 5000):
-                receipts.answer(late, None)
+                receipts.set_result(late, None)
             answers = await receipts.wait()
-            assert set(map(type, answers)) <= {type(None), Closed}
+            assert set(map(type, answers)) <= {type(None), CloseReason}
             with pytest.raises(ChannelGone):
                 channel.publish("", "q", Properties(), b"x", Receipts())
             if closing:
@@ -520,7 +520,7 @@ async def test_numbers_of_channels_are_used_again(
         await eventually(lambda: not r.connection.channels)
         many = [await r.channel() for _ in range(5)]
         with monkeypatch.context() as impatient:
-            impatient.setattr("streamfw_rabbit.amqp.connection._CROWDED", 0.0)
+            impatient.setattr("streamfw_rabbit.amqp.connection._FREE_NUMBER_TIMEOUT_SECONDS", 0.0)
             with pytest.raises(BrokerUnavailable, match="all 5 channels"):
                 await r.channel()
         await many[2].close()
@@ -587,7 +587,7 @@ async def test_callbacks_that_raise_cost_nothing(rabbit: Rabbit, transport: Tran
         tap = await r.consumer()
         publishes = await r.channel(confirms=True)
         tap.channel.on_delivery = tap.channel.on_cancelled = tap.channel.on_closed = bad
-        publishes.on_answers = publishes.on_closed = bad
+        publishes.on_confirms = publishes.on_closed = bad
         assert await publish(publishes, "q", b"1") == [None]
         await eventually(lambda: tap.bodies == [b"1"])
         await r.delete("q")
@@ -685,7 +685,7 @@ async def test_a_full_queue_of_the_library_keeps_the_order(rabbit: Rabbit) -> No
             sent.append(send(channel, "q", b"%d" % n))
             await asyncio.sleep(0)
         assert isinstance(channel, LibraryChannel)
-        assert channel._flushing is not None
+        assert channel._slow_flush_task is not None
         proxy.resume()
         await flush
         for receipts in sent:

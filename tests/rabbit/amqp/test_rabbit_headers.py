@@ -14,18 +14,18 @@ from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, Headers, Outgoing
 from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.message_headers import (
-    ATTEMPT,
-    FROM,
-    KEY,
-    copied,
+    ATTEMPT_HEADER,
+    KEY_HEADER,
+    ROUTE_HEADER,
     is_reserved,
     key_of,
+    latest_death,
+    properties_for_copy,
     properties_of,
-    put_aside_by,
-    told_by_server,
+    server_dead_letter_headers,
     visible_headers,
 )
-from streamfw_rabbit.consume.delivery import maker_of
+from streamfw_rabbit.consume.delivery import delivery_factory
 
 Pairs = tuple[tuple[str, bytes | None], ...]
 NATIVE = ("content-type", "correlation-id", "reply-to")
@@ -77,7 +77,7 @@ def test_a_message_without_headers_has_no_table() -> None:
     ("headers", "said"),
     [
         ((("a", b"1"), ("b", b""), ("a", b"2")), "header 'a' comes twice"),
-        (((KEY, b"forged"),), "header 'x-streamfw-key': this name is the server's or ours"),
+        (((KEY_HEADER, b"forged"),), "header 'x-streamfw-key': this name is the server's or ours"),
         ((("x-death", b"1"),), "x-death"),
         ((("x-first-death-queue", b"1"),), "x-first-death-queue"),
         ((("CC", b"elsewhere"),), "'CC'"),
@@ -158,7 +158,7 @@ def test_a_table_that_cannot_be_read_is_said_to_be() -> None:
     ((name, told),) = visible_headers(came).pairs
     assert name == "malformed-properties"
     assert b"malformed header table" in (told or b"")
-    assert copied(came, {ATTEMPT: 2}).raw_headers == {ATTEMPT: 2}
+    assert properties_for_copy(came, {ATTEMPT_HEADER: 2}).raw_headers == {ATTEMPT_HEADER: 2}
 
 
 class Malformed:
@@ -172,7 +172,7 @@ class Malformed:
 
 @pytest.mark.parametrize("key", ["header", "routing_key"])
 def test_properties_that_cannot_be_read_cost_no_message(key: Any) -> None:
-    delivery = maker_of("orders", "key", "orders.shop", key, None)(Malformed(), 3)
+    delivery = delivery_factory("orders", "key", "orders.shop", key, None)(Malformed(), 3)
     assert (delivery.body, delivery.tag, delivery.channel_id) == (b"body", 7, 3)
     assert (delivery.message_id, delivery.key, delivery.attempt, delivery.timestamp) == ("", None, 1, 0.0)
     assert delivery.headers.pairs == (("malformed-properties", b"properties is not UTF-8"),)
@@ -182,12 +182,12 @@ def test_properties_that_cannot_be_read_cost_no_message(key: Any) -> None:
 def test_a_dead_letter_of_the_server_tells_why() -> None:
     deaths: list[FieldValue] = [{"reason": "delivery_limit", "queue": "orders.shop"}, {"reason": "expired"}]
     came = Properties(raw_headers={"tenant": "acme", "x-death": deaths})
-    assert put_aside_by(came.headers) == ("orders.shop", "delivery_limit")
+    assert latest_death(came.headers) == ("orders.shop", "delivery_limit")
     shown = dict(visible_headers(came).pairs)
     assert shown["tenant"] == b"acme"
     assert b"'orders.shop'" in (shown[ERROR] or b"")
     assert shown[ERROR_TYPE] == b"DeliveryLimit"
-    assert dict(visible_headers(copied(came, {})).pairs) == shown, "also after it has been moved"
+    assert dict(visible_headers(properties_for_copy(came, {})).pairs) == shown, "also after it has been moved"
 
 
 @pytest.mark.parametrize(
@@ -196,22 +196,30 @@ def test_a_dead_letter_of_the_server_tells_why() -> None:
 def test_what_the_server_puts_aside_is_a_dead_letter_only_where_one_looks_for_them(reason: str, kind: bytes) -> None:
     """Retry queues, ours and those of others, put aside what has waited; their consumers get that as it is."""
     table: dict[str, FieldValue] = {"x-death": [{"reason": reason, "queue": "q"}]}
-    told = dict(told_by_server(table))
+    told = dict(server_dead_letter_headers(table))
     assert (told[ORIGIN], told[ERROR_TYPE]) == (b"q", kind)
     assert b"queue 'q'" in told[ERROR]
     assert not visible_headers(Properties(raw_headers=table)).pairs
-    assert copied(Properties(raw_headers=table), {}).raw_headers == {}
+    assert properties_for_copy(Properties(raw_headers=table), {}).raw_headers == {}
 
 
 @pytest.mark.parametrize("deaths", ["forged", [], ["x"], [{"reason": "expired"}], [{"reason": 1, "queue": 2}]])
 def test_deaths_that_are_none(deaths: Any) -> None:
-    assert put_aside_by({"x-death": deaths}) is None
-    assert told_by_server({"x-death": deaths}) == []
+    assert latest_death({"x-death": deaths}) is None
+    assert server_dead_letter_headers({"x-death": deaths}) == []
 
 
 def test_a_copy_keeps_all_that_is_the_senders() -> None:
     came = Properties(
-        raw_headers={"n": 42, "x-tenant": "a", KEY: "k", "x-death": [], "x-delivery-count": 1, "CC": ["q"], ATTEMPT: 9},
+        raw_headers={
+            "n": 42,
+            "x-tenant": "a",
+            KEY_HEADER: "k",
+            "x-death": [],
+            "x-delivery-count": 1,
+            "CC": ["q"],
+            ATTEMPT_HEADER: 9,
+        },
         content_type="text/plain",
         content_encoding="gzip",
         priority=3,
@@ -225,8 +233,8 @@ def test_a_copy_keeps_all_that_is_the_senders() -> None:
         app_id="shop",
         delivery_mode=1,
     )
-    again = copied(came, {ATTEMPT: 2, FROM: ["", "q"]})
-    assert again.headers == {"n": 42, "x-tenant": "a", KEY: "k", ATTEMPT: 2, FROM: ["", "q"]}
+    again = properties_for_copy(came, {ATTEMPT_HEADER: 2, ROUTE_HEADER: ["", "q"]})
+    assert again.headers == {"n": 42, "x-tenant": "a", KEY_HEADER: "k", ATTEMPT_HEADER: 2, ROUTE_HEADER: ["", "q"]}
     assert (again.content_type, again.content_encoding, again.priority) == ("text/plain", "gzip", 3)
     assert (again.correlation_id, again.reply_to, again.message_id) == ("c", "r", "m")
     assert (again.timestamp, again.message_type, again.app_id) == (1.0, "order", "shop")

@@ -11,7 +11,7 @@ import pytest
 
 from streamfw.errors import BrokerUnavailable
 from streamfw_rabbit.amqp.connecting import ConnectionOptions
-from streamfw_rabbit.amqp.idle_consumers import idle_consumers
+from streamfw_rabbit.amqp.idle_consumers import open_idle_consumers
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, NotFound
 from tests.helpers import eventually
@@ -81,7 +81,7 @@ async def consumers_at(replay):
         hosts = [server.sockets[0].getsockname()]
         options = ConnectionOptions(hosts=hosts, user="ann", password="sesame", vhost="shop", timeout=600)
         try:
-            async with idle_consumers(ConnectionSupervisor(options), (4, 2)) as consumers:
+            async with open_idle_consumers(ConnectionSupervisor(options), (4, 2)) as consumers:
                 yield consumers
         finally:
             await replay.ended.wait()
@@ -91,11 +91,11 @@ async def test_a_consumer_gives_no_credit_and_notices_the_end_of_its_queue():
     replay = Replay([*CONNECTED, HEARTBEAT + ATTACHED])
 
     async def has_ended():
-        return not await consumers.intact()
+        return not await consumers.is_intact()
 
     async with consumers_at(replay) as consumers:
         await consumers.add("a/b")
-        assert await consumers.intact()
+        assert await consumers.is_intact()
         await eventually(lambda: b"" in replay.heard, message="a heartbeat")
         replay.writer.write(DELETED)
         await eventually(has_ended)

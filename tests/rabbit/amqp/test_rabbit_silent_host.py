@@ -26,7 +26,7 @@ def broker_of(rabbit, first, **options):
 @pytest.mark.parametrize("since", ["the start", "later"])
 async def test_further_connections_begin_with_the_host_that_answers(rabbit, first, other, monkeypatch, since):
     """The upkeep connects for each repair, and waits for one `connect_timeout`."""
-    monkeypatch.setattr(upkeep, "EVERY", 0.5)
+    monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.5)
     broker = broker_of(rabbit, first, connect_timeout=3)
     if since == "the start":
         first.hang()
@@ -46,7 +46,7 @@ async def test_further_connections_begin_with_the_host_that_answers(rabbit, firs
 
 async def test_a_caller_that_has_given_up_reaches_the_next_host_next_time(rabbit, first, monkeypatch):
     """The dashboard connects anew for each attempt, and has a time limit of its own."""
-    monkeypatch.setattr(hosts, "SILENT", 0.0)
+    monkeypatch.setattr(hosts, "UNRESPONSIVE_SECONDS", 0.0)
     broker = broker_of(rabbit, first, connect_timeout=600)
     first.hang()
 

@@ -22,7 +22,14 @@ from streamfw_rabbit.amqp.channel import OPEN, Properties, Receipts
 from streamfw_rabbit.amqp.fast_channel import FastConnection, _FastProtocol
 from streamfw_rabbit.amqp.library_channel import LibraryConnection
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
-from streamfw_rabbit.errors import AccessRefused, ChannelGone, Closed, closing_error, is_fatal, reason
+from streamfw_rabbit.errors import (
+    AccessRefused,
+    ChannelGone,
+    CloseReason,
+    close_reason_of,
+    error_for_close,
+    is_permanent,
+)
 from tests.helpers import eventually
 from tests.rabbit.rabbit_kit import Rig, Tap, TransportName, ended, options, publish, rig, send
 from tests.services.proxy import Proxy
@@ -97,7 +104,7 @@ async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(module, "_TOLD", 0.25)
+    monkeypatch.setattr(module, "_OUTAGE_LOG_SECONDS", 0.25)
     foreign = await aiormq.connect(rabbit.url)
     try:
         async with (
@@ -117,7 +124,7 @@ async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
             monkeypatch.setattr(module, "connect", counted)
             await proxy.refuse()
             await asyncio.to_thread(rabbit.close_connections)
-            await eventually(lambda: foreign.is_closed and r.supervisor._down > 1.0)
+            await eventually(lambda: foreign.is_closed and r.supervisor._outage_seconds > 1.0)
             await proxy.listen()
             await r.supervisor.connected(10)
     finally:
@@ -169,7 +176,7 @@ async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeyp
             assert await publish(channel, "q", b"x") == [None]
             await asyncio.sleep(0.01)
         protocol = cast("_FastProtocol", r.connection._protocol)
-        assert 2 <= protocol.heartbeats <= 4
+        assert 2 <= protocol.fake_heartbeats <= 4
 
 
 async def test_closing_it_ourselves(rabbit: Rabbit, transport: TransportName) -> None:
@@ -179,8 +186,8 @@ async def test_closing_it_ourselves(rabbit: Rabbit, transport: TransportName) ->
         connection = r.connection
         publishes = await r.channel(confirms=True)
         await r.supervisor.close()
-        assert tap.closed == [Closed("local")]
-        assert connection.closed == Closed("local")
+        assert tap.closed == [CloseReason("local")]
+        assert connection.closed == CloseReason("local")
         with pytest.raises(ChannelGone, match="closed by us"):
             publishes.publish("", "q", Properties(), b"", Receipts())
         with pytest.raises(BrokerClosed):
@@ -198,18 +205,18 @@ async def test_the_hosts_are_tried_in_turn(rabbit: Rabbit, transport: TransportN
         unused.bind(("127.0.0.1", 0))
         hosts = (unused.getsockname(), (rabbit.host, rabbit.port))
         async with rig(rabbit, transport, hosts=hosts) as r:
-            assert r.connection.where == f"{rabbit.host}:{rabbit.port}"
-            assert r.supervisor.connects == 1
+            assert r.connection.address == f"{rabbit.host}:{rabbit.port}"
+            assert r.supervisor.connection_count == 1
 
 
 async def test_one_host_that_refuses_is_passed_by(rabbit: Rabbit, transport: TransportName) -> None:
     """As in a rolling change: its certificate does not verify any more, that of the other does."""
     there = (rabbit.host, rabbit.port)
     async with _refusing() as host, rig(rabbit, transport, hosts=(host, there), backoff=(0.01, 0.01)) as r:
-        assert r.connection.where == f"{rabbit.host}:{rabbit.port}"
+        assert r.connection.address == f"{rabbit.host}:{rabbit.port}"
         await asyncio.to_thread(rabbit.close_connections)
         await r.supervisor.connected(10)
-        assert r.supervisor.refused is None
+        assert r.supervisor.final_refusal is None
 
 
 async def test_hosts_that_all_refuse_end_it(transport: TransportName) -> None:
@@ -313,8 +320,8 @@ def test_the_pause_grows_with_the_outage() -> None:
     """At most a fifth of it: a server that is back after 10 s is found within 2 s."""
     supervisor = ConnectionSupervisor(ConnectionOptions(backoff=(0.2, 30.0)))
     for down, most in ((0.0, 0.2), (1.0, 0.2), (10.0, 2.0), (100.0, 20.0), (1000.0, 30.0)):
-        supervisor._down = down
-        pauses = [supervisor._pause() for _ in range(500)]
+        supervisor._outage_seconds = down
+        pauses = [supervisor._backoff_seconds() for _ in range(500)]
         assert 0 <= min(pauses) < most * 0.1
         assert most * 0.9 < max(pauses) <= most
 
@@ -323,14 +330,14 @@ async def test_an_epoch_that_is_lost_at_once_is_part_of_the_outage(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with rig(rabbit, "fast") as r:
-        r.supervisor._down = 5.0
-        r.connection.lost("a test")
+        r.supervisor._outage_seconds = 5.0
+        r.connection.mark_lost("a test")
         await r.supervisor.connected(10)
-        assert r.supervisor._down >= 5.0
-        monkeypatch.setattr(module, "_STABLE", -1.0)
-        r.connection.lost("a test")
+        assert r.supervisor._outage_seconds >= 5.0
+        monkeypatch.setattr(module, "_MIN_STABLE_SECONDS", -1.0)
+        r.connection.mark_lost("a test")
         await r.supervisor.connected(10)
-        assert r.supervisor._down == 0.0
+        assert r.supervisor._outage_seconds == 0.0
 
 
 # ---------------------------------------------------------------------- refusals
@@ -347,7 +354,7 @@ async def refused(server: Rabbit, transport: TransportName, **more: Any) -> Brok
     with pytest.raises(BrokerRefused):
         await supervisor.connected(10)
     assert told == [(None, None)]
-    assert supervisor.connects == 0
+    assert supervisor.connection_count == 0
     assert supervisor.describe() == str(caught.value)
     assert server.password not in f"{caught.value!r} {supervisor.options!r}"
     await supervisor.close()
@@ -415,27 +422,27 @@ def test_which_answers_are_final() -> None:
         (530, "NOT_ALLOWED - access to vhost '/' refused for user 'u': connection limit (9) is reached"),
     ]
     for code, text in final:
-        assert is_fatal(Closed("channel", code, text))
-        assert isinstance(closing_error(Closed("channel", code, text), "a test"), BrokerRefused)
+        assert is_permanent(CloseReason("channel", code, text))
+        assert isinstance(error_for_close(CloseReason("channel", code, text), "a test"), BrokerRefused)
     for code, text in passing:
-        assert not is_fatal(Closed("channel", code, text))
-        assert isinstance(closing_error(Closed("channel", code, text), "a test"), ChannelGone)
+        assert not is_permanent(CloseReason("channel", code, text))
+        assert isinstance(error_for_close(CloseReason("channel", code, text), "a test"), ChannelGone)
 
 
 def test_what_the_library_says_of_an_end() -> None:
     from aiormq import exceptions as driver
 
     for error, closed in (
-        (driver.ChannelPreconditionFailed("why"), Closed("channel", 406, "why")),
-        (driver.ChannelClosed(311, "CONTENT_TOO_LARGE"), Closed("channel", 311, "CONTENT_TOO_LARGE")),
-        (driver.ChannelClosed(None, None), Closed("local")),
-        (driver.ConnectionClosed(320, "CONNECTION_FORCED"), Closed("connection", 320, "CONNECTION_FORCED")),
-        (driver.ConnectionNotAllowed("vhost"), Closed("connection", 530, "vhost")),
-        (ConnectionResetError(104, "reset"), Closed("lost", 0, "ConnectionResetError: [Errno 104] reset")),
-        (TimeoutError(), Closed("lost", 0, "TimeoutError")),
-        (None, Closed("local")),
+        (driver.ChannelPreconditionFailed("why"), CloseReason("channel", 406, "why")),
+        (driver.ChannelClosed(311, "CONTENT_TOO_LARGE"), CloseReason("channel", 311, "CONTENT_TOO_LARGE")),
+        (driver.ChannelClosed(None, None), CloseReason("local")),
+        (driver.ConnectionClosed(320, "CONNECTION_FORCED"), CloseReason("connection", 320, "CONNECTION_FORCED")),
+        (driver.ConnectionNotAllowed("vhost"), CloseReason("connection", 530, "vhost")),
+        (ConnectionResetError(104, "reset"), CloseReason("lost", 0, "ConnectionResetError: [Errno 104] reset")),
+        (TimeoutError(), CloseReason("lost", 0, "TimeoutError")),
+        (None, CloseReason("local")),
     ):
-        assert reason(error) == closed
+        assert close_reason_of(error) == closed
 
 
 # ---------------------------------------------------------------------- the lane and the library
@@ -471,13 +478,13 @@ async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(
     rabbit: Rabbit, transport: TransportName, monkeypatch
 ) -> None:
     """Here what the server has not implemented: immediate publishes (540). A pause of ours keeps its words."""
-    socket_lost = LibraryConnection._socket_lost
+    socket_lost = LibraryConnection._on_socket_lost
 
     def and_a_pause(*arguments):
         socket_lost(*arguments)
         time.sleep(0.6)
 
-    monkeypatch.setattr(LibraryConnection, "_socket_lost", and_a_pause)
+    monkeypatch.setattr(LibraryConnection, "_on_socket_lost", and_a_pause)
     async with rig(rabbit, transport) as r:
 
         async def immediately() -> None:
@@ -512,7 +519,7 @@ async def test_declarations_that_are_cancelled_break_off_no_call(
             await asyncio.wait({doing})
         await declare(r)
         await eventually(lambda: not r.connection._calls.tasks)
-        assert (r.ends, r.supervisor.connects) == ([], 1)
+        assert (r.ends, r.supervisor.connection_count) == ([], 1)
     assert [record.getMessage() for record in caplog.records if record.name.startswith("aiormq")] == []
 
 
@@ -572,7 +579,7 @@ async def test_blocked(node: OwnRabbit, transport: TransportName) -> None:
             await tap.until(1)
             assert tap.channel.ack(1)
             assert not tap.channel.blocked
-            assert receipts.answers == [OPEN]
+            assert receipts.results == [OPEN]
             # A call on the blocked connection hangs. Whoever opens a channel there hears of it in time.
             with pytest.raises(BrokerUnavailable, match=r"did not open a channel within 0.3 s"):
                 await publishes.connection.channel(timeout=0.3)
@@ -597,7 +604,7 @@ async def test_closing_a_blocked_connection(node: OwnRabbit) -> None:
             sent = [send(channel, queue, b"x") for channel in channels]
             await eventually(lambda: all(channel.blocked for channel in channels))
             await asyncio.gather(*(r.supervisor.close() for r in rigs))
-            assert [await receipts.wait() for receipts in sent] == [[Closed("local")]] * 2
+            assert [await receipts.wait() for receipts in sent] == [[CloseReason("local")]] * 2
             assert [r.blocks for r in rigs] == [[True, False]] * 2
         finally:
             await asyncio.to_thread(node.alarm, False)

@@ -30,8 +30,8 @@ from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import SEQUENCE_HEADER, Properties, RawDelivery, Returned
 from streamfw_rabbit.amqp.frame_reader import FrameReader, properties_of
 from streamfw_rabbit.amqp.frame_writer import DoesNotFit
-from streamfw_rabbit.amqp.library_channel import LibraryChannel, LibraryDelivery, _Frames
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.amqp.library_channel import LibraryChannel, LibraryDelivery, _FrameQueue
+from streamfw_rabbit.errors import CloseReason
 
 FRAME_MAX = 256
 ROOM = FRAME_MAX - 8
@@ -79,7 +79,7 @@ class Recorder:
 
     def was_cancelled(self, consumer_tag: str) -> None: ...
 
-    def _ended(self, closed: Closed) -> None: ...
+    def _ended(self, closed: CloseReason) -> None: ...
 
 
 async def frames_of(stream: bytes) -> list[tuple[int, Any]]:
@@ -98,7 +98,7 @@ async def frames_of(stream: bytes) -> list[tuple[int, Any]]:
 async def by_the_library(stream: bytes) -> tuple[dict[int, list[Event]], list[str]]:
     """What happened on our channels, and all other frames as text."""
     recorders = {number: Recorder() for number in OURS}
-    tables = {number: _Frames(cast("LibraryChannel", recorder)) for number, recorder in recorders.items()}
+    tables = {number: _FrameQueue(cast("LibraryChannel", recorder)) for number, recorder in recorders.items()}
     others = []
     for channel, frame in await frames_of(stream):
         if channel not in tables:
@@ -129,15 +129,15 @@ class Run:
     """A parser that is fed piece by piece, as the lane does it."""
 
     def __init__(self) -> None:
-        self.watched: list[_wire.Watched] = []
-        self.parser = _wire.Parser(self.watched.append)
+        self.watched: list[_wire.ControlFrame] = []
+        self.parser = _wire.FrameParser(self.watched.append)
         self.parser.frame_max = FRAME_MAX
         self.events: dict[int, list[Event]] = {}
         for number in OURS:
             self.parser.sinks[number] = self._sink(number)
         self.others = b""
 
-    def _sink(self, number: int) -> _wire.Sink:
+    def _sink(self, number: int) -> _wire.ChannelSink:
         events: list[Event] = []
         self.events[number] = events
 
@@ -149,7 +149,7 @@ class Run:
             self.drain(number)
             events.append(("return", returned, sequence))
 
-        return _wire.Sink(number, confirmed, returned)
+        return _wire.ChannelSink(number, confirmed, returned)
 
     def drain(self, number: int) -> None:
         sink = self.parser.sinks[number]
@@ -159,7 +159,7 @@ class Run:
     def feed(self, pieces: Iterable[bytes]) -> Run:
         for piece in pieces:
             self.others += self.parser.feed(piece)
-            self.parser.touched.clear()
+            self.parser.filled_sinks.clear()
         for number in OURS:
             self.drain(number)
         return self
@@ -325,7 +325,7 @@ def test_a_large_frame_is_joined_once_it_is_complete() -> None:
     stream = b"".join(frames)
     pieces = [stream[at : at + 1000] for at in range(0, len(stream), 1000)]
     run.feed(pieces[:500])
-    assert len(run.parser._held) > 400
+    assert len(run.parser._partial) > 400
     run.feed(pieces[500:])
     assert [event[2] for event in run.events[1]] == [body]
 
@@ -340,14 +340,14 @@ def test_who_got_deliveries_is_told_once_a_read() -> None:
         [marshalled(amqp.Basic.Deliver("c", 1, False, "", "k"), 2), *content(2, b"", amqp.Basic.Properties())]
     )
     parser.feed(one + empty + one + empty)
-    assert parser.touched == [parser.sinks[1], parser.sinks[2]]
-    parser.touched.clear()
+    assert parser.filled_sinks == [parser.sinks[1], parser.sinks[2]]
+    parser.filled_sinks.clear()
     parser.feed(one[:-9])
     parser.feed(one[-9:] + empty)
-    assert parser.touched == []
+    assert parser.filled_sinks == []
     parser.sinks[1].inbox = []
     parser.feed(one + empty)
-    assert parser.touched == [parser.sinks[1]]
+    assert parser.filled_sinks == [parser.sinks[1]]
 
 
 def test_what_is_watched_is_told_and_handed_on() -> None:
@@ -364,12 +364,12 @@ def test_what_is_watched_is_told_and_handed_on() -> None:
     run.feed([stream])
     assert run.others == stream
     assert run.watched == [
-        _wire.Watched(_wire.CANCEL, 1, 0, "a consumer"),
-        _wire.Watched(_wire.CHANNEL_CLOSE, 2, 406, "PRECONDITION_FAILED - why"),
-        _wire.Watched(_wire.CHANNEL_CLOSE_OK, 7),
-        _wire.Watched(_wire.BLOCKED, 0, 0, "low on memory"),
-        _wire.Watched(_wire.UNBLOCKED, 0),
-        _wire.Watched(_wire.CONNECTION_CLOSE, 0, 320, "CONNECTION_FORCED - why"),
+        _wire.ControlFrame(_wire.CANCEL, 1, 0, "a consumer"),
+        _wire.ControlFrame(_wire.CHANNEL_CLOSE, 2, 406, "PRECONDITION_FAILED - why"),
+        _wire.ControlFrame(_wire.CHANNEL_CLOSE_OK, 7),
+        _wire.ControlFrame(_wire.BLOCKED, 0, 0, "low on memory"),
+        _wire.ControlFrame(_wire.UNBLOCKED, 0),
+        _wire.ControlFrame(_wire.CONNECTION_CLOSE, 0, 320, "CONNECTION_FORCED - why"),
     ]
 
 
@@ -393,9 +393,9 @@ def test_damage_ends_all_guessing(damaged: bytes, told: str) -> None:
 
 def test_a_handshake_refused_is_read() -> None:
     close = marshalled(amqp.Connection.Close(530, "NOT_ALLOWED - vhost x not found", 10, 40), 0)
-    assert _wire.connection_close(close) == (530, "NOT_ALLOWED - vhost x not found")
-    assert _wire.connection_close(marshalled(amqp.Connection.Tune(1, 2, 3), 0)) is None
-    assert _wire.connection_close(b"") is None
+    assert _wire.parse_connection_close(close) == (530, "NOT_ALLOWED - vhost x not found")
+    assert _wire.parse_connection_close(marshalled(amqp.Connection.Tune(1, 2, 3), 0)) is None
+    assert _wire.parse_connection_close(b"") is None
 
 
 # ---------------------------------------------------------------------- properties and tables
@@ -489,7 +489,7 @@ def test_properties_read_and_are_written_as_by_the_library(properties: amqp.Basi
 def test_our_sequence_header_is_hidden_and_replaced(table: dict[str, Any], sequence: int) -> None:
     data = _content.encode(Properties(raw_headers=table, message_id="m"), sequence)
     read = _content.decode(data)
-    assert _tables.sequence(_content.header_table(data)) == sequence
+    assert _tables.read_sequence(_content.header_table(data)) == sequence
     assert read.headers == table
     # A copy that was never decoded, and one whose table somebody else has put together anew.
     for raw in (_content.header_table(data), _tables.encode_table({SEQUENCE_HEADER: 2**33, **table})):
@@ -520,7 +520,7 @@ def test_malformed_input_is_a_value_error(data: bytes) -> None:
             assert isinstance(read(data), dict)
         except ValueError:
             pass
-    assert _tables.sequence(data) is None
+    assert _tables.read_sequence(data) is None
     assert isinstance(_content.header_table(data), bytes)
 
 
@@ -646,4 +646,4 @@ def test_a_long_name_is_refused() -> None:
 def test_methods_of_what_the_library_writes() -> None:
     data = marshalled(amqp.Basic.QosOk(), 3) + b"".join(content(3, b"x" * 500, amqp.Basic.Properties()))
     data += marshalled(amqp.Channel.Close(200, "", 0, 0), 4) + marshalled(Heartbeat(), 0)
-    assert list(_wire.methods(data)) == [(3, b"\0\x3c\0\x0b"), (4, _wire.CHANNEL_CLOSE)]
+    assert list(_wire.iter_methods(data)) == [(3, b"\0\x3c\0\x0b"), (4, _wire.CHANNEL_CLOSE)]

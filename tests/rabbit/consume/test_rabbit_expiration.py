@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, DeadLetter, Message, Retry, subscriber
 from streamfw_rabbit import RabbitBroker
 from streamfw_rabbit.amqp.channel import Properties
-from streamfw_rabbit.amqp.message_headers import with_expiration
+from streamfw_rabbit.amqp.message_headers import add_expiration_header
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, new_name
 from tests.services.rabbit import Rabbit
@@ -53,5 +53,5 @@ async def test_the_expiration_outlasts_a_retry_and_not_a_requeue(
 
 
 def test_an_expiration_of_zero_lets_a_delivered_message_begin() -> None:
-    table = with_expiration(Properties(expiration="0"))
+    table = add_expiration_header(Properties(expiration="0"))
     assert table["streamfw-expires"] == "1.0"

@@ -17,11 +17,11 @@ from streamfw.message import ERROR, ERROR_TYPE
 from streamfw.outcome import ACK
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume.congestion import Congestion
-from streamfw_rabbit.consume.consumer import Window
-from streamfw_rabbit.consume.delivery import returns_of
-from streamfw_rabbit.consume.notebook import Note, Notebook
-from streamfw_rabbit.consume.recovery import name_of
+from streamfw_rabbit.consume.congestion import PrefetchTuner
+from streamfw_rabbit.consume.consumer import PrefetchWindow
+from streamfw_rabbit.consume.delivery import return_count
+from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
+from streamfw_rabbit.consume.recovery import record_name_of
 from streamfw_rabbit.topology.declarations import queue_ladder
 from tests.helpers import eventually, pumps_of
 from tests.rabbit.consume.test_rabbit_source import lose_the_data
@@ -32,8 +32,8 @@ from tests.services.rabbit import Rabbit
 pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
-def notebook(connection: RabbitConnection, queue: str) -> Notebook:
-    return Notebook(queue_ladder(queue), connection.consuming, connection.publisher)
+def notebook(connection: RabbitConnection, queue: str) -> AttemptLog:
+    return AttemptLog(queue_ladder(queue), connection.consuming, connection.publisher)
 
 
 def app_of(rabbit: Rabbit, handler: Any) -> App:
@@ -45,9 +45,9 @@ def prefetch_of(app: App) -> float:
 
 
 def test_a_clock_that_is_ahead_makes_no_pause_longer() -> None:
-    assert Note(2, pause=600, written=time.time() + 86_400).pause_left() == 600
-    assert 0 < Note(2, pause=600, written=time.time() - 100).pause_left() <= 500
-    assert Note(2, pause=600, written=time.time() - 700).pause_left() == 0
+    assert AttemptRecord(2, pause=600, written=time.time() + 86_400).remaining_delay() == 600
+    assert 0 < AttemptRecord(2, pause=600, written=time.time() - 100).remaining_delay() <= 500
+    assert AttemptRecord(2, pause=600, written=time.time() - 700).remaining_delay() == 0
 
 
 async def test_readers_at_the_same_time_find_all_notes(
@@ -59,11 +59,11 @@ async def test_readers_at_the_same_time_find_all_notes(
         assert await books[0].read() == {}
         assert not await other.exists(f"{queue}.retry.1"), "it is created with the first note"
         for number, book in enumerate(books):
-            book.put(f"kept{number}", Note(number + 2))
-            book.put(f"gone{number}", Note(2))
-            assert await book.store()
+            book.put(f"kept{number}", AttemptRecord(number + 2))
+            book.put(f"gone{number}", AttemptRecord(2))
+            assert await book.flush()
             book.remove(f"gone{number}")
-            assert await book.store()
+            assert await book.flush()
         await other.publish(f"{queue}.retry.1", "", b"of another program")
         await other.publish(f"{queue}.retry.1", "", b"\x81\xa1\xff\x91\x01")  # its name is not UTF-8
         too_deep = b"\x81\xa1a\x99\1\0\0\0\0\xa0\xa0\xa0" + b"\x91" * 20_000
@@ -93,13 +93,13 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
 async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
     connection: RabbitConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    name, store, waits = new_name(), Notebook.store, []
+    name, store, waits = new_name(), AttemptLog.flush, []
     async with member(connection, name, ordered_by="key") as taker:
         await send(connection, *(outgoing(name, b"%d" % number) for number in range(64)))
         await taker.take(64)
     async with member(connection, name, ordered_by="key", workers=1) as taker:
         await eventually(lambda: taker.source.gauges()["open"] == 64)
-        monkeypatch.setattr(Notebook, "store", lambda book: waits.append(book) or store(book))
+        monkeypatch.setattr(AttemptLog, "flush", lambda book: waits.append(book) or store(book))
         for number in range(64):
             (delivery,) = await taker.source.fetch(1, 1_000_000)
             assert (delivery.body, delivery.attempt) == (b"%d" % number, 1)
@@ -173,9 +173,9 @@ async def test_a_killer_ends_before_the_delivery_limit_ends_all(rabbit: Rabbit, 
             if not stop:
                 await send(connection, *(outgoing(name, b"%d" % number) for number in range(3)))
             killer, *_ = await taker.take(3)
-    assert returns_of(killer.raw) == 9
+    assert return_count(killer.raw) == 9
     book = notebook(connection, f"{name}.shop")
-    book.put(name_of(killer), Note(4, ALONE + 3))
+    book.put(record_name_of(killer), AttemptRecord(4, ALONE + 3))
     await book.close()
     async with app_of(rabbit, handle).running():
         await eventually(lambda: len(handled) == 2)
@@ -217,7 +217,7 @@ async def test_all_consumers_of_an_order_agree_on_a_larger_prefetch(rabbit: Rabb
             assert (listed.key, listed.attempt, listed.holds_key) == ("hot", 2, True)
             assert time.time() < listed.due <= time.time() + 600
         assert "OSError: it is away" in listed.error
-        assert pumps_of(third)[0].lanes.largest_wait()[0].last_error == listed.error
+        assert pumps_of(third)[0].lanes.most_held_key()[0].last_error == listed.error
     assert (attempts, handled["hot"]) == ([1], [])
     async with connected(rabbit) as connection:
         book = notebook(connection, f"{name}.shop")
@@ -253,7 +253,7 @@ async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkey
     def new_app() -> App:
         @subscriber(name, group="shop")
         async def handle(number: int, message: Message) -> None:
-            returns[number] = message.raw.redelivered + returns_of(message.raw)
+            returns[number] = message.raw.redelivered + return_count(message.raw)
             if number == 200:
                 await asyncio.Event().wait()
 
@@ -289,9 +289,9 @@ async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbi
         await eventually(lambda: len(handled) == 3 and not pumps_of(app)[0].source.gauges()["open"])
         return 0, 2  # nothing is ready, and there is another consumer
 
-    monkeypatch.setattr(Congestion, "queue_counts", late_answer)
-    monkeypatch.setattr(Congestion, "is_passed_over", AsyncMock(return_value=False))  # it would ask too
-    monkeypatch.setattr(Window, "begin", lambda window: setattr(window, "size", 3))
+    monkeypatch.setattr(PrefetchTuner, "queue_counts", late_answer)
+    monkeypatch.setattr(PrefetchTuner, "is_passed_over", AsyncMock(return_value=False))  # it would ask too
+    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window: setattr(window, "size", 3))
     async with app_of(rabbit, handle).running() as app:
         for number in range(3):
             await app.publish(name, number)
@@ -316,9 +316,9 @@ async def test_a_consumer_that_went_on_for_one_free_worker_also_serves_the_next_
         await eventually(lambda: len(gates) == 4)
         consumer = pumps_of(app)[0].source._held.consumer
         consumer.shrink(lambda: asyncio.sleep(0))
-        await eventually(lambda: consumer.paused)
+        await eventually(lambda: consumer.is_paused)
         gates[0].set()
-        await eventually(lambda: len(gates) == 5 and not consumer.busy)
+        await eventually(lambda: len(gates) == 5 and not consumer.is_changing)
         for gate in gates[1:4]:
             gate.set()
         await eventually(lambda: len(gates) == 8)

@@ -204,7 +204,7 @@ async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_o
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has read the old size, and begins to consume behind the new channel of the other process."""
-    queue, begin = RabbitQueue(new_name()), Consumer.begin
+    queue, begin = RabbitQueue(new_name()), Consumer.start
     handled: list[int] = []
 
     async def waits(numbers: list[int]) -> None:
@@ -214,7 +214,7 @@ async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_o
         handled.extend(numbers)
 
     async def begin_after_the_growth(consumer: Consumer) -> None:
-        monkeypatch.setattr(Consumer, "begin", begin)
+        monkeypatch.setattr(Consumer, "start", begin)
         await old.publish_many(queue.name, range(300), key_of=lambda _: "hot")
         await eventually(lambda: gauge(old, "open") == 300)
         await begin(consumer)
@@ -222,7 +222,7 @@ async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_o
     old, new = (app_of(queue, one, RabbitBroker(rabbit.url), max_bytes=1_000_000) for one in (waits, works))
     async with AsyncExitStack() as later:
         async with old.running():
-            monkeypatch.setattr(Consumer, "begin", begin_after_the_growth)
+            monkeypatch.setattr(Consumer, "start", begin_after_the_growth)
             await later.enter_async_context(new.running())
         await eventually(lambda: len(handled) == 300)
     assert handled == list(range(300))

@@ -95,7 +95,7 @@ async def test_a_replica_that_stops_while_it_is_displaced_leaves_no_consumer_beh
 
 
 async def test_health_fails_if_the_waiting_messages_cannot_go_back(rabbit, monkeypatch):
-    monkeypatch.setattr(congestion, "_SPARED", 20)
+    monkeypatch.setattr(congestion, "_DELIVERIES_FOR_RESTARTS", 20)
     replicas = Replicas(rabbit, 2.0)
     if await is_refused_as_too_old(rabbit, replicas.app(2)):
         return

@@ -61,7 +61,7 @@ async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker)
             await app.request("slow", Query(1), int, timeout=0.05)
         go.set()
         (inbox,) = reply_inboxes_of(app)
-        await eventually(lambda: inbox.late == 1)
+        await eventually(lambda: inbox.late_replies == 1)
         assert await app.request("slow", Query(2), int, timeout=PATIENCE) == 1
 
 
@@ -113,16 +113,16 @@ async def test_a_lost_connection_fails_what_waits_and_the_next_request_works(
 
     async with App(slow, brokers={"default": broker}).running() as app:
         waiting = [asyncio.ensure_future(app.request("slow", Query(1), int, timeout=60)) for _ in range(3)]
-        await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].waiting == 3)
+        await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].pending_count == 3)
         connection = app.connection()
         assert isinstance(connection, RabbitConnection)
-        await eventually(lambda: not connection.publisher.calls)
+        await eventually(lambda: not connection.publisher.open_calls)
         await asyncio.to_thread(rabbit.close_connections)
         for one in waiting:
             with pytest.raises(BrokerUnavailable, match="lost before a reply came"):
                 await one
         go.set()
-        assert reply_inboxes_of(app)[0].waiting == 0
+        assert reply_inboxes_of(app)[0].pending_count == 0
 
         async def answered() -> bool:
             try:
@@ -149,7 +149,7 @@ async def test_the_app_ends_while_a_request_waits(broker: RabbitBroker) -> None:
         await begun.wait()
         connection = app.connection()
         assert isinstance(connection, RabbitConnection)
-        await eventually(lambda: not connection.publisher.calls)
+        await eventually(lambda: not connection.publisher.open_calls)
     with pytest.raises(NotRunning, match="the app ended before the reply came"):
         await asked
 
@@ -214,7 +214,7 @@ async def test_a_forged_reply_address_harms_nobody(broker: RabbitBroker, forged:
         connection = app.connection()
         assert isinstance(connection, RabbitConnection)
         assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2
-        before = connection.publishing.connects
+        before = connection.publishing.connection_count
         asked = [asyncio.ensure_future(app.request("double", Query(n), int, timeout=PATIENCE)) for n in range(50)]
         for _ in range(3):
             await app.publish("double", Query(1), reply_to=forged, correlation_id="c")
@@ -222,7 +222,7 @@ async def test_a_forged_reply_address_harms_nobody(broker: RabbitBroker, forged:
         pump = pumps_of(app)[0]
         await eventually(lambda: pump.counters.acked >= 54)
         assert pump.counters.retried == 0, "a reply that nobody can get is no failure"
-        assert connection.publishing.connects == before
+        assert connection.publishing.connection_count == before
         assert app.health().ok
 
 

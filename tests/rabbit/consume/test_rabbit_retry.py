@@ -18,13 +18,13 @@ from streamfw.outcome import Retry
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
 from streamfw_rabbit.amqp.channel import Properties
-from streamfw_rabbit.amqp.message_headers import ATTEMPT, FROM, LEFT, times_returned
+from streamfw_rabbit.amqp.message_headers import ATTEMPT_HEADER, REMAINING_DELAY_HEADER, ROUTE_HEADER, times_returned
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume import retry_later
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.topology import retry_queues as retry
-from streamfw_rabbit.topology.retry_queues import LEVELS, LONGEST, Ladder, digits_of
+from streamfw_rabbit.topology.retry_queues import MAX_DELAY_SECONDS, RUNG_COUNT, RetryLadder, delay_routing_key
 from tests.helpers import BEFORE_TIMERS, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of, version_of
 from tests.services.rabbit import Rabbit
@@ -34,20 +34,20 @@ pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback
 # ---------------------------------------------------------------------- the ladder
 
 
-@given(st.floats(0, LONGEST + 1000, allow_nan=False))
+@given(st.floats(0, MAX_DELAY_SECONDS + 1000, allow_nan=False))
 def test_the_digits_of_a_pause_are_its_seconds(seconds: float) -> None:
-    digits = digits_of(seconds).split(".")
-    assert len(digits) == LEVELS
+    digits = delay_routing_key(seconds).split(".")
+    assert len(digits) == RUNG_COUNT
     value = int("".join(digits), 2)
-    assert 1 <= value <= LONGEST
-    if seconds <= LONGEST:
+    assert 1 <= value <= MAX_DELAY_SECONDS
+    if seconds <= MAX_DELAY_SECONDS:
         assert seconds <= value < seconds + 1 or value == 1, "never earlier, and at most a second later"
 
 
 def test_what_comes_from_a_ladder() -> None:
     async def bind(channel: object, last: str) -> None: ...
 
-    ladder = Ladder("orders.shop.retry", bind)
+    ladder = RetryLadder("orders.shop.retry", bind)
     for exchange in ("orders.shop.retry", "orders.shop.retry.1000", "orders.shop.retry.4194304000"):
         assert ladder.is_from(exchange)
     for exchange in ("", "orders", "orders.shop.retryx", "orders.shop", "xorders.shop.retry"):
@@ -139,7 +139,7 @@ async def test_a_part_of_the_ladder_that_is_deleted_is_made_again_before_it_is_u
     connection: RabbitConnection, other: Raw, gone: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A publish to the top is confirmed whatever is below."""
-    monkeypatch.setattr(retry, "_TRUSTED", 0.0)
+    monkeypatch.setattr(retry, "_REDECLARE_SECONDS", 0.0)
     name = new_name()
 
     async def delete() -> None:
@@ -206,7 +206,11 @@ async def test_what_is_delayed_comes_to_a_queue_that_was_deleted_and_made_again(
 async def test_attempts_in_a_header_count_only_from_our_retry_queues(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name) as taker:
-        forged = {ATTEMPT: 99, LEFT: 1000, "x-death": [{"queue": f"{name}.shop.retry.1000", "reason": "expired"}]}
+        forged = {
+            ATTEMPT_HEADER: 99,
+            REMAINING_DELAY_HEADER: 1000,
+            "x-death": [{"queue": f"{name}.shop.retry.1000", "reason": "expired"}],
+        }
         await other.publish(name, "", b"forged", forged)
         await other.publish("", f"{name}.shop", b"forged", forged)
         for delivery in await taker.take(2):
@@ -252,8 +256,8 @@ async def test_a_pause_beyond_the_longest_is_waited_for_again(connection: Rabbit
     async with member(connection, name) as taker:
         ladder = source_of(taker)._setup._ladder
         assert ladder is not None
-        exchange, key = await ladder.way(connection.consuming, 1)
-        table: dict[str, object] = {ATTEMPT: 3, LEFT: 2, FROM: [name, "k"]}
+        exchange, key = await ladder.prepare_route(connection.consuming, 1)
+        table: dict[str, object] = {ATTEMPT_HEADER: 3, REMAINING_DELAY_HEADER: 2, ROUTE_HEADER: [name, "k"]}
         properties = Properties(raw_headers=table, message_id="m")  # type: ignore[arg-type]
         began = time.monotonic()
         assert await connection.publisher.send(exchange, key, outgoing(name, b"x"), properties) is None
@@ -270,8 +274,8 @@ async def test_a_message_with_a_pause_left_does_not_hold_up_the_next(connection:
     async with member(connection, name) as taker:
         source = source_of(taker)
         assert source._setup._ladder is not None
-        exchange, key = await source._setup._ladder.way(connection.consuming, 1)
-        early = Properties(raw_headers={ATTEMPT: 2, LEFT: 1024, FROM: [name, "k"]})
+        exchange, key = await source._setup._ladder.prepare_route(connection.consuming, 1)
+        early = Properties(raw_headers={ATTEMPT_HEADER: 2, REMAINING_DELAY_HEADER: 1024, ROUTE_HEADER: [name, "k"]})
         assert await connection.publisher.send(exchange, key, outgoing(name, b"early"), early) is None
         await eventually(lambda: _has_unread(source, 1))
         await send(connection, outgoing(name, b"next"))
@@ -297,7 +301,7 @@ async def test_the_state_keeps_a_retry_whose_copy_is_still_on_its_way(rabbit, mo
     name = new_name()
     sending = asyncio.Event()
     counts = []
-    send_copy = retry_later.RetryLater._send
+    send_copy = retry_later.RetryPublisher._publish_copy
     count_delayed = RabbitConnection.count_delayed
 
     async def send_after_a_count(*arguments, **options):
@@ -309,10 +313,10 @@ async def test_the_state_keeps_a_retry_whose_copy_is_still_on_its_way(rabbit, mo
         counts.append(await count_delayed(*arguments))
         return counts[-1]
 
-    monkeypatch.setattr(retry_later.RetryLater, "_send", send_after_a_count)
+    monkeypatch.setattr(retry_later.RetryPublisher, "_publish_copy", send_after_a_count)
     monkeypatch.setattr(RabbitConnection, "count_delayed", count)
-    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 0.01)
-    monkeypatch.setattr("streamfw.util.pace.LONGEST", 0.01)
+    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.util.pace.MAX_COOLDOWN_SECONDS", 0.01)
 
     @subscriber(name)
     async def later(number: int):
@@ -362,8 +366,8 @@ async def test_what_cannot_be_delayed_is_rejected(connection: RabbitConnection, 
         answers = await send(
             connection,
             outgoing(topic, delay=1.0),
-            outgoing(name, delay=LONGEST + 1.0),
-            outgoing(name, delay=float(LONGEST)),
+            outgoing(name, delay=MAX_DELAY_SECONDS + 1.0),
+            outgoing(name, delay=float(MAX_DELAY_SECONDS)),
         )
         assert answers == [Rejected, Rejected, None]
         (of_keys,) = await connection.publish([outgoing(topic, delay=1.0)])
@@ -402,7 +406,7 @@ async def test_what_nobody_has_fetched_is_published_again_before_the_limit(
     for _ in range(4):
         async with member(connection, name) as one:
             source = source_of(one)
-            source._worn = 2
+            source._republish_threshold = 2
             await eventually(partial(_has_unread, source, 3))
             await one.source.stop()
             await one.source.flush(asyncio.get_running_loop().time() + 10)
@@ -420,7 +424,7 @@ def _returns(deliveries: Iterable[Delivery]) -> set[int]:
 
 
 def _has_unread(source: RabbitSource, count: int) -> bool:
-    return source._held is not None and source._held.waiting == count
+    return source._unsettled is not None and source._unsettled.unfetched_count == count
 
 
 async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_limit(rabbit: Rabbit) -> None:

@@ -7,7 +7,7 @@ import pytest
 from streamfw import App, Backoff, subscriber
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.consume import lost_node
-from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
+from streamfw_rabbit.consume.consumer_timeout import DeliveryAges
 from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 from tests.helpers import eventually
 from tests.rabbit.consume.test_rabbit_order import TIMEOUT, outlast_the_timeout, shorten_the_timeout
@@ -117,17 +117,17 @@ async def test_an_unordered_queue_keeps_a_timeout_that_its_arguments_set(own_rab
     ],
 )
 def test_the_warning_of_an_overdue_delivery_names_the_order(caplog, stays, ordered, text):
-    timeout = ConsumerTimeout("orders", 100.0, stays=stays, ordered=ordered)
-    timeout.look(0.0, oldest=1, last=1)
-    timeout.look(50.0, oldest=1, last=1)
+    timeout = DeliveryAges("orders", 100.0, is_exempt=stays, is_ordered=ordered)
+    timeout.check(0.0, oldest_tag=1, last_tag=1)
+    timeout.check(50.0, oldest_tag=1, last_tag=1)
     assert text in caplog.text
 
 
 async def test_a_process_that_gets_nothing_after_a_lost_connection_names_the_servers_wait(rabbit, monkeypatch, caplog):
     """A standby that hangs looks like that wait. The test of the cluster has the real one."""
     monkeypatch.setattr(lost_node, "QUORUM_TIMEOUTS", (3, 10))
-    monkeypatch.setattr(lost_node, "_LOOK", 0.05)
-    monkeypatch.setattr(lost_node, "_DEFAULT_WAIT", 3_600_000)
+    monkeypatch.setattr(lost_node, "_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(lost_node, "_DEFAULT_WAIT_MS", 3_600_000)
     replicas = Replicas(RabbitQueue(new_name(), prefetch=2))
     async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
         old = replicas.app("old", rabbit.at(proxy.host, proxy.port).url)
@@ -147,7 +147,7 @@ async def test_a_process_that_gets_nothing_after_a_lost_connection_names_the_ser
 
 async def test_a_lost_connection_of_an_empty_queue_needs_no_explanation(rabbit, monkeypatch, caplog):
     monkeypatch.setattr(lost_node, "QUORUM_TIMEOUTS", (3, 10))
-    monkeypatch.setattr(lost_node, "_LOOK", 0.01)
+    monkeypatch.setattr(lost_node, "_POLL_SECONDS", 0.01)
     replicas = Replicas(RabbitQueue(new_name()))
     looks = []
     count_ready = lost_node.LostNodeWatch._count_ready

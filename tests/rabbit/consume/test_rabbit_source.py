@@ -44,7 +44,7 @@ async def fill(connection: RabbitConnection, name: str, count: int) -> None:
 
 
 def channel_of(one: object) -> Channel:
-    held = source_of(one)._held  # type: ignore[arg-type]
+    held = source_of(one)._unsettled  # type: ignore[arg-type]
     assert held is not None
     return held.channel
 
@@ -104,7 +104,7 @@ async def test_what_is_settled_twice_ends_no_channel(connection: RabbitConnectio
         await taker.acknowledge(taken)
         errors = await taker.settle(taken)
         assert [type(error) for error in errors] == [StaleDelivery] * 3
-        assert source_of(taker).late == 3
+        assert source_of(taker).stale_settlements == 3
         await taker.flush()
         assert channel_of(taker).closed is None
 
@@ -264,12 +264,12 @@ async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Ra
             return "INTERNAL_ERROR" in pumps["broken"].health().detail and pumps["well"].health().ok
 
         await eventually(tried_apart)
-        connects = connection.consuming.connects
+        connects = connection.consuming.connection_count
         await send(connection, outgoing("well", b"1"))
         await eventually(lambda: handled == [b"1"])
         troubles = id(pumps["broken"].troubles["fetching"])
         await eventually(lambda: id(pumps["broken"].troubles["fetching"]) != troubles)
-        assert connection.consuming.connects == connects, "trying again costs nobody a connection"
+        assert connection.consuming.connection_count == connects, "trying again costs nobody a connection"
         assert not app.health().ok
         async with raw(rabbit) as other:
             await other.delete("broken.shop")

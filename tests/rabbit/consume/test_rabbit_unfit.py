@@ -15,7 +15,7 @@ from streamfw.errors import Rejected, TooLarge
 from streamfw.message import ERROR, LEFT_OUT
 from streamfw_rabbit import RabbitBroker
 from streamfw_rabbit.amqp.channel import Properties, Receipts
-from streamfw_rabbit.amqp.message_headers import KEY
+from streamfw_rabbit.amqp.message_headers import KEY_HEADER
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import AccessRefused
@@ -109,12 +109,12 @@ async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
         raise Retry(after=1) if message.attempt == 1 else DeadLetter("no")
 
     async with serving(rabbit, transport, name, handle):
-        await foreign(stranger, name, **{KEY: b"\xff\xfe"})
+        await foreign(stranger, name, **{KEY_HEADER: b"\xff\xfe"})
         await other.left(f"{name}.dead", 1)
     assert seen == [("\udcff\udcfe", 1), ("\udcff\udcfe", 2)]
     letter = await other.get(f"{name}.dead")
     assert letter is not None
-    assert (letter.header.properties.headers or {})[KEY] == b"\xff\xfe"
+    assert (letter.header.properties.headers or {})[KEY_HEADER] == b"\xff\xfe"
     assert letter.routing_key == f"{name}.dead", "the key is none that AMQP could route by"
 
 

@@ -12,10 +12,10 @@ from streamfw.broker import Subscription
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume.consumer import Consumer, Window
-from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
+from streamfw_rabbit.consume.consumer import Consumer, PrefetchWindow
+from streamfw_rabbit.consume.consumer_timeout import DeliveryAges
 from streamfw_rabbit.consume.delivery import RabbitDelivery
-from streamfw_rabbit.settings import parsed
+from streamfw_rabbit.settings import parse_settings
 from streamfw_rabbit.topology.declarations import plan_of
 from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
@@ -26,22 +26,22 @@ from tests.services.rabbit import OwnRabbit, Rabbit
 pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
-def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options: Any) -> Window:
+def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options: Any) -> PrefetchWindow:
     subscription = Subscription("q", source=source, **options)
-    return Window(plan_of(subscription, parsed("amqp://h")), subscription, timeout)
+    return PrefetchWindow(plan_of(subscription, parse_settings("amqp://h")), subscription, timeout)
 
 
 def consumer_of(taker: Member) -> Consumer:
-    held = source_of(taker)._held
+    held = source_of(taker)._unsettled
     assert held is not None
     return held.consumer
 
 
-def grown(w: Window, pace: float, now: float = 100.0) -> list[int]:
+def grown(w: PrefetchWindow, pace: float, now: float = 100.0) -> list[int]:
     """Its sizes, when so many a second are settled, until it grows no more."""
     sizes, settled = [w.size], 0
     for _ in range(12):
-        w.size = w.wanted(True, settled, now)
+        w.size = w.best_size(True, settled, now)
         if w.size != sizes[-1]:
             sizes.append(w.size)
         settled, now = settled + 1000, now + 1000 / pace
@@ -71,31 +71,31 @@ def test_no_more_waits_than_can_begin_in_a_quarter_of_the_servers_time() -> None
 def test_what_is_taken_and_not_settled_is_no_reason_to_grow() -> None:
     w = window()
     for now in range(100):
-        assert w.wanted(True, 0, 100.0 + now) == 1
+        assert w.best_size(True, 0, 100.0 + now) == 1
 
 
 def test_who_has_something_to_do_gets_no_more() -> None:
     w = window()
-    assert [w.wanted(False, 1000 * n, 100.0 + n) for n in range(5)] == [1] * 5
-    assert w.wanted(True, 5000, 105.0) == 8
+    assert [w.best_size(False, 1000 * n, 100.0 + n) for n in range(5)] == [1] * 5
+    assert w.best_size(True, 5000, 105.0) == 8
 
 
 def test_another_channel_counts_anew() -> None:
     w = window()
-    w.wanted(False, 0, 100.0)
-    w.wanted(False, 40, 100.1)
-    w.wanted(False, 0, 200.0)
-    assert w.wanted(True, 7, 210.0) == 8, "what is known of the pace"
-    assert w.wanted(True, 8, 210.0) == 1, "what it is now"
+    w.best_size(False, 0, 100.0)
+    w.best_size(False, 40, 100.1)
+    w.best_size(False, 0, 200.0)
+    assert w.best_size(True, 7, 210.0) == 8, "what is known of the pace"
+    assert w.best_size(True, 8, 210.0) == 1, "what it is now"
 
 
 def test_what_cannot_be_changed_now_is_left_for_a_while() -> None:
     w = window()
-    w.wanted(True, 0, 100.0)
-    assert w.wanted(True, 100, 100.1) == 8
-    w.rest(100.1)
-    assert w.wanted(True, 200, 100.2) == 1
-    assert w.wanted(True, 2000, 101.2) == 8
+    w.best_size(True, 0, 100.0)
+    assert w.best_size(True, 100, 100.1) == 8
+    w.start_cooldown(100.1)
+    assert w.best_size(True, 200, 100.2) == 1
+    assert w.best_size(True, 2000, 101.2) == 8
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_what_it_begins_with_and_what_is_left_when_messages_wait_too_long(
 def test_what_is_fixed_stays() -> None:
     for w in (window(RabbitQueue("q", prefetch=10)), window(ordered_by="key")):
         first = w.size
-        w.saw(10**9)
+        w.record_body_size(10**9)
         assert grown(w, 1e6) == [first]
 
 
@@ -142,14 +142,14 @@ def test_who_was_too_slow_grows_again_by_the_pace_up_to_what_was_asked_for() -> 
 def test_large_bodies_bound_it() -> None:
     w = window(max_bytes=1_000_000)
     w.size = 1000
-    w.saw(10_000)
-    assert w.wanted(False, 0, 100.0) == 100
+    w.record_body_size(10_000)
+    assert w.best_size(False, 0, 100.0) == 100
     w.size = 100
     for _ in range(100):
-        w.saw(10_000_000)
-    assert w.wanted(False, 0, 100.0) == 2, "two at least, so that one can be fetched while one is handled"
+        w.record_body_size(10_000_000)
+    assert w.best_size(False, 0, 100.0) == 2, "two at least, so that one can be fetched while one is handled"
     for _ in range(200):
-        w.saw(100)
+        w.record_body_size(100)
     w.size = 2
     assert grown(w, 1e6, 200.0)[-1] == 1000
 
@@ -164,7 +164,7 @@ def test_large_bodies_bound_it() -> None:
     ],
 )
 def test_where_nothing_is_won_or_something_lost_no_channel_is_begun_anew(options: dict[str, Any]) -> None:
-    assert not window(**options).renews
+    assert not window(**options).can_replace_channel
 
 
 # ---------------------------------------------------------------------- on a server
@@ -250,7 +250,7 @@ async def test_a_change_meets_the_end(connection: RabbitConnection, other: Raw) 
         await send(connection, *(outgoing(name) for _ in range(300)))
         taken = 0
         consumer = consumer_of(taker)
-        while not consumer.busy:
+        while not consumer.is_changing:
             assert taken < 300
             chunk = await taker.poll(0.05, 2)
             taken += len(chunk)
@@ -363,12 +363,12 @@ async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(
 
 
 def test_a_late_backlog_is_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
-    timeout = ConsumerTimeout("orders", 100.0, stays=True)
+    timeout = DeliveryAges("orders", 100.0, is_exempt=True)
     for tag in range(1, 11):
-        timeout.look(tag, oldest=1, last=tag)
+        timeout.check(tag, oldest_tag=1, last_tag=tag)
     for tag in range(1, 11):
-        timeout.look(60 + tag, oldest=tag, last=10)
+        timeout.check(60 + tag, oldest_tag=tag, last_tag=10)
     assert caplog.text.count("is not settled") == 1
     for now in (80, 130):
-        timeout.look(now, oldest=11, last=11)
+        timeout.check(now, oldest_tag=11, last_tag=11)
     assert caplog.text.count("is not settled") == 2

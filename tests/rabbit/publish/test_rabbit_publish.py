@@ -272,15 +272,15 @@ async def test_what_is_cancelled_or_late_keeps_nothing_of_what_was_answered(conn
         for call in calls:
             call.cancel()
         await asyncio.wait(calls)
-        await eventually(lambda: not confirm_channel.watched)
+        await eventually(lambda: not confirm_channel.watched_count)
         late = Receipts(1)
-        confirm_channel.watch(late, asyncio.get_running_loop().time() + 600)
+        confirm_channel.expire_at(late, asyncio.get_running_loop().time() + 600)
         for _ in range(3):
             await asyncio.gather(*(send(connection, outgoing(name)) for _ in range(1000)))
-        await eventually(lambda: confirm_channel.watched <= 1000)
-        assert late.answers == [OPEN]
-        late.answer(0, None)
-        await eventually(lambda: not confirm_channel.watched)
+        await eventually(lambda: confirm_channel.watched_count <= 1000)
+        assert late.results == [OPEN]
+        late.set_result(0, None)
+        await eventually(lambda: not confirm_channel.watched_count)
 
 
 # ---------------------------------------------------------------------- a server that is away, or takes nothing
@@ -447,10 +447,10 @@ async def test_a_turn_that_comes_after_the_time_limit_is_no_rejection(rabbit, mo
         channel = await connection.publishing.channel(confirms=True)
 
         async def late(size, deadline):
-            await eventually(lambda: not confirming.watched)
+            await eventually(lambda: not confirming.watched_count)
             return channel
 
-        monkeypatch.setattr(confirming, "_until_free", late)
+        monkeypatch.setattr(confirming, "_wait_until_ready", late)
         assert await send(connection, outgoing("orders")) == [Unavailable]
 
 

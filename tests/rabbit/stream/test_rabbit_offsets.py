@@ -16,7 +16,7 @@ from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw.testing.conformance import OffsetsConformance, _offsets
 from streamfw_postgres import PostgresOffsets
-from streamfw_postgres.offsets import _STORE
+from streamfw_postgres.offsets import _STORE_OFFSET_SQL
 from streamfw_rabbit import MemoryOffsets, ServerOffsets
 from tests.helpers import PATIENCE, eventually
 from tests.rabbit.rabbit_broker_kit import raw
@@ -29,7 +29,7 @@ PLACE = Place("/", "events", "shop")
 
 
 def opened(store, place=PLACE):
-    return _offsets.opened(store, place)
+    return _offsets.open_bookmark(store, place)
 
 
 # ------------------------------------------------------------------ what all of them hold
@@ -101,7 +101,7 @@ async def test_a_witness_is_kept_beside_the_offset(fenced: OffsetStore) -> None:
             assert await bookmark.take() == 12
             assert bookmark.witness == witness
         assert await other.take() == 12
-        assert other.witness == witness
+        assert other.identity == witness
 
 
 async def test_who_never_took_it_cannot_store(fenced: OffsetStore) -> None:
@@ -159,8 +159,8 @@ async def test_a_statement_that_arrives_late_changes_nothing(database: Postgres,
         for offset in (10, 20):
             assert await bookmark.store(offset)
         token: int = bookmark._token  # type: ignore[attr-defined]
-        assert await late.fetch(places.sql(_STORE), *PLACE, token, 1, 10, None) == []
-        assert await late.fetch(places.sql(_STORE), *PLACE, token, 2, 99, None) == []
+        assert await late.fetch(places.sql(_STORE_OFFSET_SQL), *PLACE, token, 1, 10, None) == []
+        assert await late.fetch(places.sql(_STORE_OFFSET_SQL), *PLACE, token, 2, 99, None) == []
         assert await bookmark.take() == 20
 
 

@@ -39,7 +39,7 @@ from streamfw_rabbit.amqp.channel import Properties, Receipts
 from streamfw_rabbit.errors import AccessRefused, NotFound
 from streamfw_rabbit.stream import membership as stream_readership
 from streamfw_rabbit.stream import stream as streams
-from streamfw_rabbit.stream.reader import survey
+from streamfw_rabbit.stream.reader import query_bounds
 from streamfw_rabbit.stream.stream import lock_name
 from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import outgoing, raw, send
@@ -60,10 +60,10 @@ from tests.services.rabbit import Rabbit
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_readership, "STORE_EVERY", 0.03)
-    monkeypatch.setattr(stream_readership, "STAND_BY", 0.05)
-    monkeypatch.setattr(stream_readership, "LOOK", 0.2)
-    monkeypatch.setattr(stream_readership, "DOUBT", 0.3)
+    monkeypatch.setattr(stream_readership, "STORE_INTERVAL_SECONDS", 0.03)
+    monkeypatch.setattr(stream_readership, "STANDBY_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(stream_readership, "END_CHECK_SECONDS", 0.2)
+    monkeypatch.setattr(stream_readership, "SHORT_STREAM_SECONDS", 0.3)
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ async def test_a_new_stream_does_not_count_as_empty_if_answers_are_slow(on: Desk
         await qos(*arguments)
 
     monkeypatch.setattr(type(channel), "qos", slowly)
-    assert (await survey(connection, NAME)).end == 5
+    assert (await query_bounds(connection, NAME)).end == 5
 
 
 async def test_a_time_before_1970_is_the_beginning(on: Desk) -> None:
@@ -243,12 +243,12 @@ async def test_who_is_slow_is_not_flooded(on: Desk) -> None:
         await one.take(10)
         running = readership_of(one).reader
         assert running is not None
-        await eventually(lambda: not running.at_the_end)
-        assert running.waiting < 250, "the prefetch, and a chunk"
+        await eventually(lambda: not running.is_caught_up)
+        assert running.buffered_count < 250, "the prefetch, and a chunk"
 
 
 async def test_reading_stops_while_too_much_is_open(on: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "OPEN_LIMIT", 5)
+    monkeypatch.setattr(streams, "MAX_OPEN_MESSAGES", 5)
     async with reader(on) as one:
         await on.fill(20)
         taken = await one.take(5)
@@ -259,7 +259,7 @@ async def test_reading_stops_while_too_much_is_open(on: Desk, monkeypatch: pytes
 
 
 async def test_reading_stops_while_a_crash_would_repeat_too_much(on: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "WINDOW_LIMIT", 10)
+    monkeypatch.setattr(streams, "MAX_WINDOW_MESSAGES", 10)
     async with reader(on) as one:
         await on.fill(30)
         (held, *others) = await one.take(10)
@@ -299,10 +299,10 @@ async def test_an_app_that_is_cut_again_and_again_handles_each_once(rabbit: Rabb
             for part in range(4):
                 await publish(on, 100, place * 400 + part * 100)
             await eventually(lambda: len(seen) > place * 300)  # noqa: B023 - awaited at once
-            connects = on.connection.publishing.connects
+            connects = on.connection.publishing.connection_count
             await on.cut()
             # What goes out on the old connection meanwhile would end unknown.
-            await eventually(lambda: on.connection.publishing.connects > connects)  # noqa: B023 - awaited at once
+            await eventually(lambda: on.connection.publishing.connection_count > connects)  # noqa: B023 - awaited at once
         await eventually(lambda: len(seen) >= 2000)
         assert sorted(seen) == list(range(2000))
         await eventually(lambda: app.health().ok)
@@ -333,10 +333,10 @@ async def test_nothing_begins_between_a_cut_and_the_next_reader(rabbit: Rabbit) 
         held = pumps_of(app)[0].worker_pool
         await asyncio.to_thread(rabbit.permit, ".*", ".*", "nothing")  # it can connect, and not read
         await on.cut()
-        await eventually(lambda: held.shelf is not None)
+        await eventually(lambda: held.paused_buffer is not None)
         go_on.set()
         await eventually(lambda: not app.health().ok)
-        await eventually(lambda: not held.running)
+        await eventually(lambda: not held.busy_workers)
         assert began == [0]
 
 
@@ -378,7 +378,7 @@ async def test_others_take_over_when_its_connection_is_lost(rabbit: Rabbit, on: 
         connection = on.connection.consuming.current
         assert connection is not None
         on.connection.consuming.options = on.connection.consuming.options.__class__(hosts=(("127.0.0.1", 1),))
-        connection.lost("a test")
+        connection.mark_lost("a test")
         again = await second.take(4)
         assert offsets(again) == [2, 3, 4, 5]
         await second.acknowledge(again)
@@ -649,7 +649,7 @@ async def test_a_stream_that_was_not_there_any_more_is_read_from_its_beginning(
 async def made_anew(on: Desk, one: Member, count: int) -> None:
     """By somebody else, before the reader looks for it. Numbers from 100 on."""
     readership = readership_of(one)
-    async with readership._opening, raw(on.server) as other:
+    async with readership._open_lock, raw(on.server) as other:
         await other.delete(NAME)
         await eventually(lambda: readership.reader is None)
         await other.declare(NAME, queue_type="stream")
@@ -790,7 +790,7 @@ async def test_offsets_in_the_stream_itself_go_with_it(rabbit: Rabbit) -> None:
 
 async def test_a_stream_that_comes_to_where_the_group_was_is_well(on: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """It was a replica that had to catch up."""
-    monkeypatch.setattr(stream_readership, "DOUBT", 600.0)
+    monkeypatch.setattr(stream_readership, "SHORT_STREAM_SECONDS", 600.0)
     await on.make()
     await on.fill(3)
     assert isinstance(on.store, MemoryOffsets)
@@ -824,7 +824,7 @@ async def test_what_the_server_has_dropped_is_said_at_once(
     apart: Desk, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on = apart
-    monkeypatch.setattr(stream_readership, "LOOK", 600.0)
+    monkeypatch.setattr(stream_readership, "END_CHECK_SECONDS", 600.0)
     small = {"max_length_bytes": 2000, "arguments": {"x-stream-max-segment-size-bytes": 500}}
     async with reader(on, stream=small) as one:
         await on.fill([bytes(200)])
@@ -835,7 +835,7 @@ async def test_what_the_server_has_dropped_is_said_at_once(
     assert connection is not None
 
     async def dropped() -> bool:
-        return ((await survey(connection, NAME)).first or 0) > 1
+        return ((await query_bounds(connection, NAME)).first or 0) > 1
 
     await eventually(dropped)
     async with reader(on, stream=small) as one:

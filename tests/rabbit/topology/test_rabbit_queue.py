@@ -9,15 +9,15 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.broker import Broker, Order, Subscription
 from streamfw.errors import BrokerRefused
-from streamfw.testing._memory import StandIn
+from streamfw.testing._memory import FakeBroker
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitBroker, RabbitQueue, Stream
-from streamfw_rabbit.settings import Declare, parsed
-from streamfw_rabbit.topology.declarations import group_queue, plan_of, retries
+from streamfw_rabbit.settings import Declare, parse_settings
+from streamfw_rabbit.topology.declarations import can_use_retry_queues, group_queue, plan_of
 from streamfw_rabbit.topology.exchange import Binding
-from streamfw_rabbit.topology.server_versions import argument_mistakes, require, require_arguments
+from streamfw_rabbit.topology.server_versions import argument_mistakes, require_arguments, require_version
 
 BROKER = RabbitBroker("amqp://h")
-SETTINGS = parsed("amqp://h")
+SETTINGS = parse_settings("amqp://h")
 EVENTS = Exchange("events", "topic")
 BASE = {"x-queue-type": "quorum", "x-delivery-limit": 20}
 NET = {"x-dead-letter-exchange": "q.dead", "x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
@@ -46,7 +46,7 @@ def test_two_groups_on_one_queue_are_a_mistake_on_the_server_and_in_memory() -> 
             app(*sources, broker=broker).build()
 
     refused((RabbitQueue("billing"), "a"), (RabbitQueue("billing", prefetch=5), "b"))
-    refused((RabbitQueue("billing"), "a"), (RabbitQueue("billing"), "b"), broker=StandIn("default", None, None))
+    refused((RabbitQueue("billing"), "a"), (RabbitQueue("billing"), "b"), broker=FakeBroker("default", None, None))
     refused(("orders", "a"), (RabbitQueue("orders.a"), "a"))
     app((RabbitQueue("billing-a", exchange=EVENTS, bind="#"), "a"), (RabbitQueue("billing-b"), "b")).build()
     app(("orders", "a"), ("orders", "b")).build()
@@ -274,7 +274,7 @@ def test_the_app_names_all_mistakes_at_once() -> None:
 )
 def test_who_has_retry_queues(source: RabbitQueue | None, expected: bool) -> None:
     subscription = Subscription("q", source=source)
-    assert retries(subscription, SETTINGS) is expected
+    assert can_use_retry_queues(subscription, SETTINGS) is expected
     assert BROKER.capabilities_of(subscription).retry is expected
 
 
@@ -289,12 +289,12 @@ def test_priorities_are_the_queues() -> None:
 
 def test_what_a_server_lacks_is_refused_with_its_version() -> None:
     with pytest.raises(BrokerRefused, match=r"this needs RabbitMQ 3\.12 or later; the server is 3\.10\.8"):
-        require((3, 10, 8), (3, 12), "this")
-    require((3, 12, 0), (3, 12), "this")
-    require((4,), (3, 12), "this")
+        require_version((3, 10, 8), (3, 12), "this")
+    require_version((3, 12, 0), (3, 12), "this")
+    require_version((4,), (3, 12), "this")
     with pytest.raises(BrokerRefused, match="does not tell"):
-        require((), (3, 12), "this")
-    require((), (3, 10), "this")
+        require_version((), (3, 12), "this")
+    require_version((), (3, 10), "this")
 
 
 def test_arguments_are_gated() -> None:

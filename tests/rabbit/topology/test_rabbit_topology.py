@@ -18,7 +18,7 @@ from streamfw_rabbit import Exchange, MemoryOffsets, RabbitBroker, RabbitQueue, 
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import AccessRefused, NotFound, PreconditionFailed
 from streamfw_rabbit.stream import membership as stream_readership
-from streamfw_rabbit.stream.reader import survey
+from streamfw_rabbit.stream.reader import query_bounds
 from tests.helpers import BEFORE_TIMERS, eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, raw, send, version_of
 from tests.rabbit.rabbit_kit import TransportName
@@ -248,7 +248,11 @@ async def test_bindings_by_headers(connection: RabbitConnection, other: Raw) -> 
 
 
 @pytest.mark.parametrize(
-    "place", ["streamfw_rabbit.topology.declarations._declare_name", "streamfw_rabbit.consume.queue_setup.declare"]
+    "place",
+    [
+        "streamfw_rabbit.topology.declarations._declare_name_exchange",
+        "streamfw_rabbit.consume.queue_setup.declare_plan",
+    ],
 )
 async def test_a_queue_that_is_deleted_while_it_is_declared_is_declared_again(
     rabbit: Rabbit, other: Raw, monkeypatch: pytest.MonkeyPatch, place: str
@@ -285,10 +289,10 @@ async def test_a_stream_that_is_deleted_while_it_is_opened_is_declared_again(
 ) -> None:
     async def and_deleted(*arguments: Any) -> Any:
         await other.delete("events")
-        monkeypatch.setattr(stream_readership, "survey", survey)
-        return await survey(*arguments)
+        monkeypatch.setattr(stream_readership, "query_bounds", query_bounds)
+        return await query_bounds(*arguments)
 
-    monkeypatch.setattr(stream_readership, "survey", and_deleted)
+    monkeypatch.setattr(stream_readership, "query_bounds", and_deleted)
     subscription = Subscription("events", "shop", source=Stream("events", offset="next", store=MemoryOffsets()))
     with pytest.raises(BrokerUnavailable, match="it was deleted after it was declared"):
         await connection.open(subscription)

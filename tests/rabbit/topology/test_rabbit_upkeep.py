@@ -12,7 +12,7 @@ from streamfw_rabbit import Exchange, MemoryOffsets, RabbitQueue, Stream
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.topology import upkeep
-from streamfw_rabbit.topology.declarations import Plan, missing_exchanges, renew_routes
+from streamfw_rabbit.topology.declarations import TopologyPlan, missing_exchanges, rebind
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, outgoing, send
 from tests.services.rabbit import Rabbit
@@ -22,7 +22,7 @@ EVENTS = Exchange("orders", "topic")
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "EVERY", 0.05)
+    monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.05)
 
 
 @pytest.fixture
@@ -149,11 +149,11 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
             counts.append(len(writes))
         return await missing_exchanges(supervisor, names)
 
-    async def renew(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+    async def renew(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
         writes.append(supervisor)
         if len(writes) == 2:  # like a cluster without a majority
             await (await supervisor.connected(60)).close()
-        await renew_routes(supervisor, plan)
+        await rebind(supervisor, plan)
 
     async def routed() -> bool:
         return await send(connection, outgoing("orders")) == [None]
@@ -161,7 +161,7 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
     source = RabbitQueue("mail", exchange=EVENTS, bind=["#"])
     async with connected(rabbit) as connection, member(connection, "mail", source=source) as one:
         monkeypatch.setattr(upkeep, "missing_exchanges", look)
-        monkeypatch.setattr(upkeep, "renew_routes", renew)
+        monkeypatch.setattr(upkeep, "rebind", renew)
         await eventually(lambda: len(counts) == 10)
         assert len(set(counts[1:])) == 1
         channel = await other.channel()
@@ -170,6 +170,6 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
         await eventually(lambda: len(writes) > 2)
         await eventually(routed)
         await one.acknowledge(await one.take(1))
-        assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
+        assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
         told = [record.getMessage() for record in caplog.records if record.levelname == "INFO"]
         assert not any("queue 'mail'" in text for text in told), "an idle subscriber is no news"

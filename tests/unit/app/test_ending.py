@@ -28,14 +28,14 @@ async def begun(*lives: int) -> list[asyncio.Task[str]]:
 
 
 async def test_who_swallows_a_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "AGAIN", 0.01)
+    monkeypatch.setattr(ending, "RECANCEL_SECONDS", 0.01)
     tasks = await begun(0, 1, 3)
     await ended(tasks)
     assert all(task.cancelled() for task in tasks)
 
 
 async def test_who_was_cancelled_already_may_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "AGAIN", 10.0)
+    monkeypatch.setattr(ending, "RECANCEL_SECONDS", 10.0)
     cleaned = False
 
     async def cleans() -> None:
@@ -55,7 +55,7 @@ async def test_who_was_cancelled_already_may_clean_up(monkeypatch: pytest.Monkey
 
 
 async def test_who_does_not_end_is_waited_for_no_longer_than_was_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "AGAIN", 0.04)
+    monkeypatch.setattr(ending, "RECANCEL_SECONDS", 0.04)
     tasks = await begun(0, 5)
     loop = asyncio.get_running_loop()
     began = loop.time()

@@ -17,7 +17,7 @@ from streamfw.config.brokers import make_broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError, Unsupported
 from streamfw.memory import MemoryBroker
-from streamfw.observe.left_behind import advice_for
+from streamfw.observe.left_behind import takeover_advice
 from streamfw.testing.synthetic import PositionalBroker
 from tests.helpers import PATIENCE
 
@@ -73,7 +73,7 @@ def test_the_time_zone_of_a_broker_is_not_that_of_a_schedule() -> None:
 
 
 def test_the_group_to_forget_after_a_renaming_is_not_the_one_with_the_backlog() -> None:
-    advice = advice_for(QueueStatus(name="orders", group="shipping", waiting=1), ["billing", "dispatch"])
+    advice = takeover_advice(QueueStatus(name="orders", group="shipping", waiting=1), ["billing", "dispatch"])
     assert "GROUP is the one that you have replaced by 'shipping'" in advice
 
 

@@ -7,13 +7,13 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, State, subscriber
-from streamfw.testing._memory import StandIn
+from streamfw.testing._memory import FakeBroker
 from streamfw_postgres import Pool, Transaction
 
 
 @pytest.fixture(autouse=True)
 def on_a_stand_in(monkeypatch):
-    sandbox = Mock(stand_ins=lambda app: {"default": StandIn("default", None, None, None)})
+    sandbox = Mock(stand_ins=lambda app: {"default": FakeBroker("default", None, None, None)})
     monkeypatch.setattr("streamfw.app.application.current_sandbox", lambda: sandbox)
 
 
@@ -24,7 +24,7 @@ def test_a_handler_that_needs_a_test_app_is_left_out(kind, transactional):
     @subscriber("orders", transactional=transactional)
     async def ship(order: int, sql: kind) -> None: ...
 
-    built = App(ship, brokers={"db": StandIn("db", None, None, None)}).build()
+    built = App(ship, brokers={"db": FakeBroker("db", None, None, None)}).build()
     assert not built.subscribers
     assert "no handler of this app runs outside a test app" in built.warnings[-1]
 

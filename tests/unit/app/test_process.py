@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from streamfw.app.process import _run
+from streamfw.app.process import _run_in_new_loop
 from tests.helpers import PATIENCE
 
 HEAD = """
@@ -246,7 +246,7 @@ def test_a_look_up_that_was_broken_off_is_not_told(uvloop: bool, caplog: pytest.
             asyncio.get_running_loop().create_future().set_exception(error)
         return 3
 
-    assert _run(main(), uvloop) == 3
+    assert _run_in_new_loop(main(), uvloop) == 3
     gc.collect()
     told = [record.exc_info[1] for record in caplog.records if record.name == "asyncio" and record.exc_info]
     assert [type(error) for error in told] == [RuntimeError]

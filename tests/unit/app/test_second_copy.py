@@ -19,6 +19,6 @@ def test_a_module_may_be_imported_during_the_search(monkeypatch):
 
     gc.callbacks.append(import_one)
     try:
-        assert second_copy.second_copy(app) is None
+        assert second_copy.find_second_copy(app) is None
     finally:
         gc.callbacks.remove(import_one)

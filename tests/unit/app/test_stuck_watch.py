@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from streamfw.app.stuck import StuckWatch
+from streamfw.app.stuck import StuckTaskMonitor
 
 
 def test_a_thread_is_left_only_when_its_worker_has_noticed_the_end_of_the_drain():
@@ -12,7 +12,9 @@ def test_a_thread_is_left_only_when_its_worker_has_noticed_the_end_of_the_drain(
     pump = SimpleNamespace(worker_pool=SimpleNamespace(slots={slot}, stopping=True))
     subscriber = SimpleNamespace(pump=pump, declaration=SimpleNamespace(handler=lambda: None))
     outliving = {}
-    watch = StuckWatch(SimpleNamespace(subscribers=[subscriber], offload=SimpleNamespace(outliving=outliving)), True)
-    assert not watch._only_threads_are_left()
+    watch = StuckTaskMonitor(
+        SimpleNamespace(subscribers=[subscriber], offload=SimpleNamespace(outliving=outliving)), True
+    )
+    assert not watch._are_only_threads_left()
     outliving[slot] = Mock()
-    assert watch._only_threads_are_left()
+    assert watch._are_only_threads_left()

@@ -6,25 +6,25 @@ from itertools import count
 import pytest
 
 from streamfw.brokerkit.leases import term as times
-from streamfw.brokerkit.leases.pace import Pace
-from streamfw.brokerkit.leases.rows import LONGEST, SHORTEST
+from streamfw.brokerkit.leases.pace import RenewalTimeouts
+from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from tests.helpers import eventually
 from tests.virtual_time import about, in_virtual_time, moment, now
 
 
-@pytest.mark.parametrize("lease", [SHORTEST, 2, 10, 30, 600, LONGEST])
+@pytest.mark.parametrize("lease", [MIN_LEASE_SECONDS, 2, 10, 30, 600, MAX_LEASE_SECONDS])
 def test_an_owner_reconnects_within_its_term_and_within_the_grace_of_others(lease):
     term = times.term_of(lease)
-    reconnecting = times.retry_pause(term) + times.reconnect_pause(term)
+    reconnecting = times.renewal_retry_delay(term) + times.reconnect_delay(term)
     assert times.RENEW_AFTER * term + lease + reconnecting < times.VALID_FOR * term
     assert times.longest_silence(term) < lease
     assert 2 * reconnecting <= times.grace_of(term)
 
 
 async def test_the_first_connection_is_used_and_later_ones_are_closed():
-    numbers, closed, pace = count(1), [], Pace()
-    pace.serve(0.02)
-    pace.failing = True
+    numbers, closed, pace = count(1), [], RenewalTimeouts()
+    pace.add_term(0.02)
+    pace.is_failing = True
 
     async def attempt():
         number = next(numbers)
@@ -40,9 +40,9 @@ async def test_the_first_connection_is_used_and_later_ones_are_closed():
 
 
 async def test_a_slow_server_is_not_given_up_for_the_errors_of_further_attempts():
-    numbers, refused, pace = count(1), asyncio.Event(), Pace()
-    pace.serve(0.02)
-    pace.failing = True
+    numbers, refused, pace = count(1), asyncio.Event(), RenewalTimeouts()
+    pace.add_term(0.02)
+    pace.is_failing = True
 
     async def attempt():
         if (number := next(numbers)) == 1:
@@ -56,9 +56,9 @@ async def test_a_slow_server_is_not_given_up_for_the_errors_of_further_attempts(
 
 @in_virtual_time
 async def test_a_second_attempt_begins_sooner_while_the_server_is_failing():
-    pace = Pace()
-    pace.serve(20)
-    pace.serve(100)
+    pace = RenewalTimeouts()
+    pace.add_term(20)
+    pace.add_term(100)
     starts = []
 
     async def attempt():

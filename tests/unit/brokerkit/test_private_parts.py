@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.brokerkit.private.django import task_results
+from streamfw.brokerkit.private.django import task_result_parts
 from streamfw.errors import BrokerRefused
 from tests.unit.test_imports import files
 
@@ -40,7 +40,7 @@ def places():
 
 @cache
 def tables():
-    found = [task_results("django_tasks")]
+    found = [task_result_parts("django_tasks")]
     for value in (value for place in places() for value in vars(import_module(place)).values()):
         values = value.values() if isinstance(value, dict) else [value]
         found += [one for one in values if isinstance(one, PrivateParts)]

@@ -19,9 +19,9 @@ def test_a_row_in_a_lane_is_given_up_a_twentieth_of_the_term_before_its_end(left
     row = Mock(lane="key", lost=False, claim=Claim(1, time.monotonic() + left * TERM))
     rows, pump = OpenRows(), Mock(at_work=lambda: [row], not_yet_begun=list)
     rows.add([row])
-    renewer = Renewer(Mock(), rows, TERM, lost=Mock(), look=Mock())
+    renewer = Renewer(Mock(), rows, TERM, on_lost=Mock(), check_leases=Mock())
     renewer.trouble.failed(OSError("the server is away"))
-    renewer.lose_lapsed(pump)
+    renewer.lose_expired(pump)
     assert row.lost is lost
     if not lost:
         seconds_until_the_next_look, _ = pump.claims_valid_for.call_args.args
@@ -34,7 +34,7 @@ async def test_a_settlement_without_an_answer_does_not_stop_the_renewals_of_othe
     rows = OpenRows()
     rows.add([running, settled])
     table = Mock(renew=AsyncMock(return_value={running.id}), ours=lambda _: asyncio.Event().wait())
-    renewer = Renewer(table, rows, 0.1, lost=Mock(), look=Mock())
+    renewer = Renewer(table, rows, 0.1, on_lost=Mock(), check_leases=Mock())
     renewer.start(Supervisor())
     try:
         await eventually(lambda: table.renew.await_count > 1)
@@ -47,7 +47,7 @@ async def test_a_settlement_without_an_answer_does_not_stop_the_renewals_of_othe
 async def test_each_row_is_renewed_again_and_again_also_after_an_idle_time():
     rows = OpenRows()
     table = Mock(renew=AsyncMock(side_effect=lambda due: {row.id for row in due}))
-    renewer = Renewer(table, rows, 0.05, lost=Mock(), look=Mock())
+    renewer = Renewer(table, rows, 0.05, on_lost=Mock(), check_leases=Mock())
     renewer.start(Supervisor())
     try:
         for tokens in ((1, 2), (3, 3)):

@@ -171,4 +171,4 @@ def test_the_bytes_behind_the_watermark_are_freed() -> None:
         if first:
             mark.resolve(first - 1)
         assert mark.position == first + 99
-    assert len(mark._ring) <= 100
+    assert len(mark._states) <= 100

@@ -36,7 +36,7 @@ def bodies(url):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(("end", "chunk"), [("\n", 1000), ("\r\n", 1), ("\r", 3), (" \n\n", 7)])
 def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
-    monkeypatch.setattr(lines, "_CHUNK", chunk)
+    monkeypatch.setattr(lines, "_CHUNK_BYTES", chunk)
     Path("orders").write_bytes(end.join(LINES).encode(encoding))
     code, out, error = run("publish", "orders", "@orders", "--lines", "--key", "k")
     assert (code, error, bodies(url)) == (0, "Published: 3 messages.\n", LINES)

@@ -14,7 +14,7 @@ import pytest
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.sql import discarding
-from streamfw.discarding.surroundings import Surroundings
+from streamfw.discarding.surroundings import RemovalContext
 from tests.unit.kept_broker import runner
 
 APP = """
@@ -147,7 +147,7 @@ def test_jobs_stay_if_the_broker_cannot_tell_whose_they_are(shop, monkeypatch):
     async def unknown(self):  # as on RabbitMQ
         return None
 
-    monkeypatch.setattr(Surroundings, "has_other_groups", unknown)
+    monkeypatch.setattr(RemovalContext, "has_other_groups", unknown)
     code, _, error = shop.run("purge", "orders", "--group", "audit", "--broker", shop.url, "--yes")
     assert (code, shop.state(id)) == (1, "waiting") and "give --app" in error
 

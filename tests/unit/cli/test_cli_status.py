@@ -15,15 +15,15 @@ from streamfw.broker import Subscription
 from streamfw.contracts.administration import LogStatus
 from streamfw.message import Headers, Outgoing
 from streamfw.observe.depths import Depth
-from streamfw.observe.diagnosis import WITHHELD, Diagnosis, of_group
+from streamfw.observe.diagnosis import WITHHELD_REASON, Diagnosis, diagnose_group
 from streamfw.observe.findings import finding_of
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.ownership import Origin, digest
-from streamfw.outbox.sharing import GROUP, LEFT, queue_to
+from streamfw.outbox.sharing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target
 from tests.unit.kept_broker import KeptBroker, Run, kept_url, put, runner
 
 _numbers = itertools.count()
-_TARGET = queue_to(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
+_TARGET = queue_of_target(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
 _HELD = f"{_TARGET}.{digest('orders')}"
 
 
@@ -74,7 +74,7 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     ("name", "words"),
     [
         (_HELD, "The broker refuses"),
-        (_HELD + LEFT, "The relay's log names the reason"),
+        (_HELD + LEFT_SUFFIX, "The relay's log names the reason"),
         (_TARGET, "wait for a relay"),
         (queue_of("default"), "wait for a relay"),
     ],
@@ -91,14 +91,14 @@ def test_status_does_not_advise_to_forget_outbox_messages(run: Run, url: str, na
 @pytest.mark.parametrize(
     ("name", "group", "words"),
     [
-        (_TARGET, GROUP, "wait for a relay"),
-        (queue_of("default"), GROUP, "wait for a relay"),
+        (_TARGET, TARGET_GROUP, "wait for a relay"),
+        (queue_of("default"), TARGET_GROUP, "wait for a relay"),
         (queue_of("a"), "b", "stopped"),
     ],
 )
 def test_nobody_advises_to_forget_a_relay_that_is_long_gone(name: str, group: str, words: str) -> None:
     depth = Depth(name=name, group=group, waiting=2, consumers=0, unread=1e7, broker="", dead_letters=False)
-    finding = finding_of(depth, of_group(depth))
+    finding = finding_of(depth, diagnose_group(depth))
     assert finding is not None and words in finding.title
     assert "forget" not in finding.reason
 
@@ -106,8 +106,8 @@ def test_nobody_advises_to_forget_a_relay_that_is_long_gone(name: str, group: st
 def test_a_group_is_paused_only_if_all_its_processes_are() -> None:
     depth = Depth(name="orders", group="shop", waiting=2, consumers=1, broker="", dead_letters=False)
     paused, busy = Diagnosis("paused", "it takes no messages"), Diagnosis("busy", "all workers are busy")
-    assert of_group(depth, of_processes=[paused, busy]) == busy
-    assert of_group(depth, of_processes=[paused, paused]) == paused
+    assert diagnose_group(depth, process_diagnoses=[paused, busy]) == busy
+    assert diagnose_group(depth, process_diagnoses=[paused, paused]) == paused
 
 
 @pytest.mark.parametrize(
@@ -121,16 +121,16 @@ def test_a_group_is_paused_only_if_all_its_processes_are() -> None:
 )
 def test_only_a_replica_in_trouble_changes_the_state_of_its_group(replica: Diagnosis, state: str, ok: bool) -> None:
     depth = Depth(name="orders", group="shop", waiting=2, consumers=1, broker="", dead_letters=False)
-    found = of_group(depth, of_processes=[replica, Diagnosis("busy", "all workers are busy")])
+    found = diagnose_group(depth, process_diagnoses=[replica, Diagnosis("busy", "all workers are busy")])
     assert (found.state, found.ok) == (state, ok)
     assert ok or found.reason == "no answer; 1 of 2 processes can work"
-    assert not of_group(replace(depth, consumers=0), of_processes=[replica]).ok
+    assert not diagnose_group(replace(depth, consumers=0), process_diagnoses=[replica]).ok
 
 
 def test_a_message_that_kills_its_process_is_named() -> None:
     facts = {"waiting": 9, "in_work": 0, "oldest": 99, "crashes": 4, "crashed": "poison"}
     depth = Depth(name="orders", group="shop", broker="", dead_letters=False, **facts)
-    finding = finding_of(depth, of_group(depth))
+    finding = finding_of(depth, diagnose_group(depth))
     assert finding is not None and finding.title == "orders (shop) has a message that may kill its process"
     assert finding.reason.startswith("Message poison was in work during 4 crashes")
 
@@ -138,7 +138,9 @@ def test_a_message_that_kills_its_process_is_named() -> None:
 def test_a_process_names_its_suspect() -> None:
     depth = Depth(name="orders", group="shop", waiting=9, oldest=99, consumers=1, broker="", dead_letters=False)
     alone = Diagnosis("working", "message poison may have killed its process", suspect=True)
-    finding = finding_of(depth, of_group(depth, of_processes=[Diagnosis("busy", "all workers are busy"), alone]))
+    finding = finding_of(
+        depth, diagnose_group(depth, process_diagnoses=[Diagnosis("busy", "all workers are busy"), alone])
+    )
     assert finding is not None and finding.word == "crashes" and "poison" in finding.reason
 
 
@@ -147,16 +149,18 @@ def test_a_process_names_its_suspect() -> None:
 )
 def test_a_process_does_not_hide_what_the_server_says_of_its_log(log) -> None:
     depth = Depth(name="orders", group="shop", consumers=1, log=log, broker="", dead_letters=False)
-    found = of_group(depth, of_processes=[Diagnosis("away", "no answer", False)])
+    found = diagnose_group(depth, process_diagnoses=[Diagnosis("away", "no answer", False)])
     assert found.reason.startswith("no answer; ") and found.reason.endswith("no standby")
-    assert of_group(depth).reason.count("no standby") == 1
+    assert diagnose_group(depth).reason.count("no standby") == 1
 
 
-@pytest.mark.parametrize("of_processes", [[], [Diagnosis("idle", "no message")], [Diagnosis("blocked", WITHHELD)]])
+@pytest.mark.parametrize(
+    "of_processes", [[], [Diagnosis("idle", "no message")], [Diagnosis("blocked", WITHHELD_REASON)]]
+)
 def test_a_log_that_waits_for_a_standby_is_blocked_and_not_grave(of_processes) -> None:
     log = LogStatus(behind=9, obstacle="no standby")
     depth = Depth(name="orders", group="shop", consumers=1, log=log, broker="", dead_letters=False)
-    finding = finding_of(depth, of_group(depth, of_processes=of_processes))
+    finding = finding_of(depth, diagnose_group(depth, process_diagnoses=of_processes))
     assert finding is not None and (finding.word, finding.grave) == ("blocked", False)
     assert finding.reason.endswith("no standby.")
 

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.cli.output import console, table
-from streamfw.cli.status_tables import Reading, show_queues
+from streamfw.cli.status_tables import QueueReading, show_queues
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis
 from tests.helpers import eventually
@@ -45,7 +45,7 @@ def test_status_stays_a_table_at_80_columns(name, waiting, rated, monkeypatch, c
     monkeypatch.setenv("COLUMNS", "80")
     numbers = {"waiting": waiting, "delayed": 3, "in_work": 8, "oldest": 12.5, "consumers": 2}
     depth = Depth(name=name, group="shipping", broker="redis://", dead_letters=False, **numbers)
-    show_queues([Reading(depth, Diagnosis("retrying", ""), rated)])
+    show_queues([QueueReading(depth, Diagnosis("retrying", ""), rated)])
     lines = capsys.readouterr().out.splitlines()
 
     def end_of(word):

@@ -6,18 +6,18 @@ import msgspec
 import pydantic
 import pytest
 
-from streamfw.brokerkit.sql.own_columns import queried_value
+from streamfw.brokerkit.sql.own_columns import query_value_to_json
 from streamfw.codec.row_types import RowType
 from streamfw_postgres.wal.values import TEXT
 from tests.debezium.test_codec import read as from_debezium
 
 
 def from_the_log(text, hint):
-    return TEXT.converter(RowType(dict[str, hint]).wanted("v"))(text.encode())
+    return TEXT.converter(RowType(dict[str, hint]).accepted_types("v"))(text.encode())
 
 
 def from_an_own_table(text, hint):
-    value = queried_value(text, RowType(dict[str, hint]).wanted("v"))
+    value = query_value_to_json(text, RowType(dict[str, hint]).accepted_types("v"))
     return msgspec.json.decode(msgspec.json.encode(value))
 
 
@@ -53,5 +53,5 @@ class Tagged(pydantic.BaseModel):
 def test_a_model_that_parses_a_text_itself_gets_the_text():
     row_type = RowType(Tagged)
     texts = {"as_json": b'["a"]', "by_metadata": b"1", "by_method": b"a,b", "plain": b'["b", "a"]'}
-    row = row_type.build({name: TEXT.converter(row_type.wanted(name))(text) for name, text in texts.items()})
+    row = row_type.build({name: TEXT.converter(row_type.accepted_types(name))(text) for name, text in texts.items()})
     assert dict(row) == {"as_json": ["a"], "by_metadata": ["1"], "by_method": ["a", "b"], "plain": ["a", "b"]}

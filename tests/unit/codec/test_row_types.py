@@ -29,5 +29,5 @@ def test_a_path_into_a_column_reads_that_column_as_json():
         city: str = pydantic.Field(validation_alias=pydantic.AliasPath("address", "city"))
 
     row = RowType(Annotated[Order, "a note"])
-    assert (row.wanted("address"), row.wanted("city")) == ({dict}, None)
+    assert (row.accepted_types("address"), row.accepted_types("city")) == ({dict}, None)
     assert row.build({"address": {"city": "Rome"}}).city == "Rome"

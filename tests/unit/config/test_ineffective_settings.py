@@ -16,13 +16,13 @@ VARIABLE = "STREAMFW_BROKERS__DEFAULT__URL"
 
 @pytest.fixture(autouse=True)
 def own_process(monkeypatch, tmp_path):
-    monkeypatch.setattr(arguments, "_of_apps", WeakValueDictionary())
+    monkeypatch.setattr(arguments, "_ARGUMENTS_OF_ALL_APPS", WeakValueDictionary())
     monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
 def outside_tests(monkeypatch):
-    monkeypatch.setattr(arguments, "_under_pytest", lambda: False)
+    monkeypatch.setattr(arguments, "_is_under_pytest", lambda: False)
 
 
 def warnings_of(app: App) -> str:

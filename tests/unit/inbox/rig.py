@@ -8,7 +8,7 @@ import pytest
 from streamfw.broker import Subscription
 from streamfw.component import UsingSubscriber
 from streamfw.memory.marks import MemoryMarks
-from streamfw.message import SEND, STAMP, MessageBatch
+from streamfw.message import SEND_HEADER, STAMP_HEADER, MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import Retry
 from tests.virtual_time import now
@@ -32,7 +32,7 @@ def message(message_id, **fields):
 
 def sent(text, headers=(), **fields):
     """Return a stamped message. "a2" is the send "2" of the publish "a". "-" has no stamp."""
-    headers = {} if text == "-" else {STAMP: text[0], SEND: text[1:], **dict(headers)}
+    headers = {} if text == "-" else {STAMP_HEADER: text[0], SEND_HEADER: text[1:], **dict(headers)}
     return message(text[0], body=text, raw_headers=headers, **fields)
 
 

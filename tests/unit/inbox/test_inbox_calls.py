@@ -13,7 +13,7 @@ from streamfw.component import Component, ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import after_verdict, with_steps_after_verdict
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.inbox.inbox import inbox_warnings
 from streamfw.inbox.locks import IdLock
 from streamfw.memory import MemoryBroker
@@ -35,7 +35,7 @@ modes = pytest.mark.parametrize("mode", ["done", "claim"])
 
 
 def mark_ids(ids):
-    return [Scope("shop", "default", 60).mark_id(one, message(one)) for one in ids]
+    return [MarkScope("shop", "default", 60).mark_id(one, message(one)) for one in ids]
 
 
 class Process:
@@ -438,10 +438,10 @@ async def test_a_second_call_in_one_transaction(facts, expected):
     if "succeeded" in facts:
         note_success(first)
     batch = given([message(""), message("a") if "copy" in facts else first, message("b")])
-    repeated, unknown = lock.sort(batch, [None, "a", "b"], "overlaps" in facts, "marks_first" in facts)
+    repeated, unknown = lock.classify(batch, [None, "a", "b"], "overlaps" in facts, "marks_first" in facts)
     assert repeated == ({"a"} if expected == "repeated" else set())
     assert unknown == (["a", "b"] if expected == "unknown" else ["b"])
-    assert lock.done(lambda _: True) == (["a"] if facts == "succeeded" else [])
+    assert lock.succeeded_ids(lambda _: True) == (["a"] if facts == "succeeded" else [])
 
 
 @pytest.mark.parametrize("committed", [False, True])

@@ -100,8 +100,8 @@ async def test_a_claim_is_renewed_during_a_drain():
         began.set()
         await eventually(lambda: inbox.stopping)
         (mark,) = db._store.marks.values()
-        until = mark.until
-        renewed.append(await eventually(lambda: mark.until > until + 0.1))
+        until = mark.claimed_until
+        renewed.append(await eventually(lambda: mark.claimed_until > until + 0.1))
 
     async with App(handle, brokers={"db": db}, middleware=[inbox]).running() as app:
         await app.publish("orders", 1)

@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, Batch, Router, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.message import Message
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
@@ -60,7 +60,7 @@ async def test_one_batch_has_an_id_under_two_names(mode):
 @pytest.mark.parametrize(("keep", "expected"), [(0, [0, 1, 2, 3, 4]), (150, [0, 2, 4]), (86_400, [0])])
 async def test_a_copy_is_new_after_the_keep(mode, keep, expected, monkeypatch):
     """There are more marks than one step removes, and the next steps do not wait for the usual pause."""
-    monkeypatch.setattr("streamfw.inbox.inbox._STEP", 1)
+    monkeypatch.setattr("streamfw.inbox.inbox._PRUNE_BATCH_SIZE", 1)
     monkeypatch.setattr(Inbox, "prunes_every", 30)
     handled = []
     async with TestApp(shop(mode, handled, keep=timedelta(seconds=keep))) as tb:
@@ -91,7 +91,7 @@ async def test_each_claim_is_renewed_for_its_lease_as_long_as_its_handler_runs()
     async def ship(order: int) -> None:
         await asyncio.sleep(1500)
 
-    ids = [Scope("shop", "default", 0).mark_id(one, Message(name="orders", body=b"1")) for one in "ab"]
+    ids = [MarkScope("shop", "default", 0).mark_id(one, Message(name="orders", body=b"1")) for one in "ab"]
     async with TestApp(App(ship, name="shop")) as tb:
         marks = tb.app.connection().marks()
         for message_id in "ab":

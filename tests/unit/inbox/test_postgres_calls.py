@@ -60,7 +60,7 @@ async def test_a_transaction_that_is_foreign_or_broken(access):
 
 
 async def test_pruning_goes_on_until_nothing_is_left(access):
-    access.shared().count = AsyncMock(side_effect=[2000, 5, 0])
+    access.new_shared().count = AsyncMock(side_effect=[2000, 5, 0])
     assert await PostgresMarkStore(access).prune_inbox(60) == 2005
 
 
@@ -68,7 +68,7 @@ async def test_each_first_call_names_a_missing_table_or_a_closed_connection(acce
     store = PostgresMarkStore(access)
     features = store.marks, PostgresTrackedStore(access).tracked, PostgresRelayStore(access, None).relays
     marks, tracked, relays = (feature() for feature in features)
-    access.require.side_effect = BrokerRefused("run migrate")
+    access.require_tables.side_effect = BrokerRefused("run migrate")
     for method, *arguments in [
         (store.inbox,),
         (marks.add, "c", []),

@@ -12,7 +12,7 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.inbox.publishes import PublishMarks, once_per_publish, send_of
-from streamfw.message import STAMP, Message
+from streamfw.message import STAMP_HEADER, Message
 from streamfw.outcome.asking import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from tests.virtual_time import in_virtual_time
@@ -97,7 +97,7 @@ async def test_old_marks_are_removed_every_five_seconds_or_while_there_are_more(
     [
         (sent("a1"), b"a a", b"1"),
         (sent("a1", local_id=True), b"a ", b"1"),
-        (Message(name="orders", body=b"", message_id="id", raw_headers={STAMP: "s"}), b"s id", b""),
+        (Message(name="orders", body=b"", message_id="id", raw_headers={STAMP_HEADER: "s"}), b"s id", b""),
     ],
 )
 def test_the_stored_mark_of_a_send(message, text, label):

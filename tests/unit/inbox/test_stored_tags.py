@@ -7,7 +7,7 @@ import pytest
 
 from streamfw.broker import Subscription
 from streamfw.inbox.first_names import FirstNames
-from streamfw.inbox.identity import Scope
+from streamfw.inbox.identity import MarkScope
 from streamfw.inbox.names import name_finder
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
@@ -61,7 +61,7 @@ def facts(mark):
     ],
 )
 def test_the_mark_of_a_message(message, names, expected):
-    scope = Scope("shop", "default", 60)
+    scope = MarkScope("shop", "default", 60)
     mark = scope.mark_id(message.message_id, message, *names)
     assert (mark.message_id, mark.keep, facts(mark)) == (message.message_id, 60, expected)
     assert facts(scope.mark_id("key-1", message)) == (PLAIN, None, None, None, 0)
@@ -93,5 +93,5 @@ def test_the_names_of_a_message_and_of_its_dead_letter(source, name, route, expe
 def test_only_the_first_names_are_kept():
     names = FirstNames()
     for number in range(1100):
-        names.note(number)
+        names.record(number)
     assert names == set(range(1000))

@@ -14,7 +14,7 @@ import pytest
 
 from streamfw import App, every, message
 from streamfw.app import application, arguments
-from streamfw.engine.assembly.builder import Builder
+from streamfw.engine.assembly.builder import AppBuilder
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
 
@@ -92,7 +92,7 @@ def test_first_calls_with_and_without_using_build_once(first, tmp_path, monkeypa
         events.app.build()  # a transaction that waited for the build would block the start
         return using()
 
-    gate = Gate(monkeypatch, Builder, "build")
+    gate = Gate(monkeypatch, AppBuilder, "build")
     with closing(SyncApp(App(broker=url))) as events:
         ids = gate.race(using_later, plain) if first == "using" else gate.race(plain, using)
         assert len({*ids, plain(), using()}) == 4
@@ -168,7 +168,7 @@ def test_a_subscriber_that_is_imported_late_leaves_publishing_alone_and_runs_aft
 @forks
 @pytest.mark.parametrize("step", ["build", "start"])
 def test_a_child_that_is_forked_during_the_first_call_publishes(step, events, monkeypatch):
-    gate = Gate(monkeypatch, *((Builder, "build") if step == "build" else (events.app.broker(), "connect")))
+    gate = Gate(monkeypatch, *((AppBuilder, "build") if step == "build" else (events.app.broker(), "connect")))
     codes = gate.race(lambda: events.publish("orders", 1), lambda: in_a_fork(lambda: events.publish("orders", 2)))
     assert codes[1] == 0
 
@@ -176,7 +176,7 @@ def test_a_child_that_is_forked_during_the_first_call_publishes(step, events, mo
 @forks
 def test_other_threads_find_the_app_built_while_a_child_builds_it_again(events, monkeypatch):
     def child():
-        gate = Gate(monkeypatch, Builder, "build")
+        gate = Gate(monkeypatch, AppBuilder, "build")
         gate.race(lambda: events.publish("orders", 2), lambda: events.app._publish_path("default"))
         assert gate.calls == 1
 
@@ -193,6 +193,6 @@ def test_another_thread_may_take_the_last_prepared_id(monkeypatch):
             self.clear()
             return super().pop()
 
-    monkeypatch.setattr(message, "_endings", Contended(["last"]))
+    monkeypatch.setattr(message, "_id_suffixes", Contended(["last"]))
     assert len(message.new_message_id()) == 36
     assert taken == ["last"]

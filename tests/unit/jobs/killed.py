@@ -8,7 +8,7 @@ import sys
 from streamfw import App, subscriber
 from streamfw.jobs import Jobs, JobStore, Progress
 from streamfw.jobs.history import current_details
-from streamfw.jobs.keys import run_key
+from streamfw.jobs.keys import report_key
 
 
 class Detailed(Jobs):
@@ -18,7 +18,7 @@ class Detailed(Jobs):
 @subscriber("work", attempts=1)
 async def work(number: int, progress: Progress) -> None:
     print(attempt := len(current_details().history), flush=True)
-    while attempt == 1 and not await JobStore.of(app.connection()).jobs().read([run_key(progress.id)]):  # noqa: ASYNC110, only the store knows
+    while attempt == 1 and not await JobStore.of(app.connection()).jobs().read([report_key(progress.id)]):  # noqa: ASYNC110, only the store knows
         await asyncio.sleep(0.02)
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -13,7 +13,7 @@ import pytest
 
 from streamfw import App, DeadLetter, Retry, subscriber
 from streamfw.contracts.administration import Administration
-from streamfw.errors.in_full import MOST_BYTES
+from streamfw.errors.in_full import MAX_TRACEBACK_BYTES
 from streamfw.jobs import Jobs, history
 from streamfw.jobs.history import Run, Wrapped, current_details
 from tests.helpers import eventually
@@ -140,14 +140,14 @@ async def test_the_worker_stores_the_input_if_its_publisher_has_not(tmp_path):
 
 
 def test_a_traceback_and_the_column_are_bounded():
-    run = history.failed(Run("here", 1.0), ValueError("ü\0" * 100_000 + " password=hunter2 end"))
-    assert MOST_BYTES - 10 < len(run.traceback.encode()) <= MOST_BYTES
+    run = history.with_error(Run("here", 1.0), ValueError("ü\0" * 100_000 + " password=hunter2 end"))
+    assert MAX_TRACEBACK_BYTES - 10 < len(run.traceback.encode()) <= MAX_TRACEBACK_BYTES
     assert run.traceback.startswith("ValueError: ü")
     assert run.traceback.endswith("password=*** end\n")
     for count, kept in ((20, 20), (5000, None)):
-        column = history.encoded([run] * count)
-        runs = history._RUNS.decode(column)
-        assert len(column) <= history.MOST_BYTES
+        column = history.encode_history([run] * count)
+        runs = history._HISTORY_DECODER.decode(column)
+        assert len(column) <= history.MAX_HISTORY_BYTES
         assert (len(runs), runs[-1]) == (kept or len(runs), run)
 
 

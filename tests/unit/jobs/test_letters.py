@@ -9,7 +9,7 @@ from streamfw.contracts.administration import DeadLetters
 from streamfw.jobs.actions import requeue_jobs
 from streamfw.jobs.keys import key_of
 from streamfw.jobs.kinds import JobRecord
-from streamfw.jobs.letters import look_up
+from streamfw.jobs.letters import find_dead_letters
 from streamfw.message import NO_HEADERS, dead_letter_headers
 
 
@@ -35,7 +35,7 @@ def letter(message_id, group="shop"):
 )
 async def test_the_reading_stops_with_the_last_wanted_letter(wanted, found, limits, is_cut):
     there = Listed([letter("ü" if number == 50 else str(number)) for number in range(2000)])
-    result = await look_up(there, set(map(key_of, wanted)), most=1000, first=10)
+    result = await find_dead_letters(there, set(map(key_of, wanted)), max_count=1000, first_limit=10)
     assert ([one.message_id for one in result.letters], there.limits, result.is_cut) == (found, limits, is_cut)
 
 

@@ -116,7 +116,7 @@ async def test_a_prefetched_job_does_not_begin_after_its_cancellation(url):
 @pytest.mark.parametrize("reaction", ["ends", "fails", "ignores"])
 async def test_a_stored_cancellation_ends_a_handler_in_a_drain(url, reaction, monkeypatch):
     """riverqueue/river#1358, #1245; procrastinate-org/procrastinate#1131, #1598."""
-    monkeypatch.setattr("streamfw.jobs.keeper._CLEAN_UP", 0.0)
+    monkeypatch.setattr("streamfw.jobs.keeper._CLEANUP_SECONDS", 0.0)
     calls = []
 
     @subscriber("q", backoff=SOON)
@@ -169,7 +169,7 @@ async def test_other_cancellations_do_not_cut_cleaning_up_in_silence(reason, cap
         await cleaning.wait()
         if reason == "its timeout is over":
             pool = pumps_of(app)[0].worker_pool
-            pool._expire(*pool.slots)
+            pool._cancel_overdue(*pool.workers)
     assert [reason in text for text in caplog.messages if "cancelled again" in text] == [True]
 
 
@@ -403,7 +403,7 @@ async def test_a_handler_that_is_not_reported_again_does_not_stay_running(url, m
             one = await web.publish("q", 1)
             await reaches(jobs, one, "running")
             with monkeypatch.context() as patch:
-                patch.setattr(ledger, "LEASE", 0.0)
+                patch.setattr(ledger, "REPORT_LEASE", 0.0)
                 assert "its process has stopped" in (await reaches(jobs, one, "retrying")).error
         assert (await jobs.get(one)).state == "waiting", "after a drain"
 
@@ -500,7 +500,7 @@ async def test_quick_jobs_share_their_reads_and_writes(url, monkeypatch, workers
 
         monkeypatch.setattr(SqlRecords, method, counted)
     monkeypatch.setattr(SqlRecords, "read_ahead", 3600.0)
-    monkeypatch.setattr("streamfw.jobs.keeper.TICK", 3600.0)
+    monkeypatch.setattr("streamfw.jobs.keeper.TICK_SECONDS", 3600.0)
 
     @subscriber("q", workers=workers, prefetch=1000)  # the default depends on the machine's speed
     async def work(number: int) -> int:
@@ -510,7 +510,7 @@ async def test_quick_jobs_share_their_reads_and_writes(url, monkeypatch, workers
     async with app.running():
         await app.publish_many("q", range(1000))
         await eventually(lambda: pumps_of(app)[0].counters.acked == 1000)
-        settlements = pumps_of(app)[0].settler.groups
+        settlements = pumps_of(app)[0].settler.settled_groups
     assert [rows for method, rows in calls if method == "add"] == [1000]
     written = [rows for method, rows in calls if method == "put"]
     assert (sum(written), len(written) <= settlements) == (1000, True)
@@ -655,11 +655,11 @@ async def test_a_job_expires_while_its_record_is_read(batch, monkeypatch):
 
 
 async def test_the_attempt_of_a_foreign_message_fits_into_every_store(monkeypatch):
-    def forged(delivery, key=recorder._key):
+    def forged(delivery, key=recorder._job_key):
         delivery.attempt = 10**10  # any producer can write that into an entry on Redis
         return key(delivery)
 
-    monkeypatch.setattr(recorder, "_key", forged)
+    monkeypatch.setattr(recorder, "_job_key", forged)
     app, jobs, _ = doubling(broker="memory://")
     async with app.running():
         assert (await reaches(jobs, await app.publish("q", 1), "done")).attempt == 2**31 - 1

@@ -19,8 +19,8 @@ from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
 from streamfw.contracts.administration import QueueStatus
 from streamfw.memory import MemoryBroker
-from streamfw.observe.differences import USUAL, differences
-from streamfw.observe.left_behind import at_former_names, names_at_risk
+from streamfw.observe.differences import USUAL_BEHAVIOUR, differences
+from streamfw.observe.left_behind import names_at_risk, queues_at_former_names
 from streamfw.observe.promises import exceptions_of, has_declared, standing_of, title_of
 from streamfw.testing import TestApp
 
@@ -169,16 +169,16 @@ def test_only_a_declared_history_hides_what_is_left_behind():
 
 def test_only_the_broker_knows_the_other_names_of_a_subscription():
     queues, broker = [QueueStatus(name="orders.default.retry", group="default")], Silent("kafka://host")
-    assert at_former_names(broker, queues, {"default"}, [ORDERS]) == queues
+    assert queues_at_former_names(broker, queues, {"default"}, [ORDERS]) == queues
     broker.reads_name = lambda subscription, name: name.startswith(subscription.name)
-    assert at_former_names(broker, queues, {"default"}, [ORDERS]) == []
+    assert queues_at_former_names(broker, queues, {"default"}, [ORDERS]) == []
 
 
 def test_the_usual_behaviour_holds_only_for_a_broker_that_says_so():
     broker = Declaring("redis://host")
     assert differences(broker, ORDERS) == {}
     broker.differences_of = lambda subscription: {"names": "short"}
-    assert differences(broker, ORDERS).items() >= {"names": "short", "setup": USUAL["setup"]}.items()
+    assert differences(broker, ORDERS).items() >= {"names": "short", "setup": USUAL_BEHAVIOUR["setup"]}.items()
 
 
 def test_the_usual_behaviour_leaves_out_the_contracts_that_a_broker_lacks():
@@ -300,7 +300,9 @@ def test_the_api_page_has_the_whole_contract():
         attributes = [one.target.id for one in body if isinstance(one, ast.AnnAssign)]
         assert [name for name in attributes if f"| `{kind.__name__}.{name}` |" not in page] == []
     fields = set(Capabilities.__struct_fields__) - {"store", "schedules", "unique"}  # flags of earlier releases
-    rows = [f"| `{name}` |" for name in fields] + [f"| `{subject}` | {words} |" for subject, words in USUAL.items()]
+    rows = [f"| `{name}` |" for name in fields] + [
+        f"| `{subject}` | {words} |" for subject, words in USUAL_BEHAVIOUR.items()
+    ]
     rows += [f"| {title_of(key)} | `{key}` |" for key in PROMISES if title_of(key) != key]
     assert [row for row in rows if row not in page] == []
 

@@ -11,7 +11,7 @@ import pytest
 from streamfw import App, DeadLetter, Message, subscriber
 from streamfw.broker import Delivery, Subscription
 from streamfw.contracts.administration import Administration
-from streamfw.errors.tracebacks import MOST_TRACEBACK, place_of, traceback_of
+from streamfw.errors.tracebacks import MAX_TRACEBACK_BYTES, error_location, traceback_of
 from streamfw.message import ERROR, ERROR_PLACE, LEFT_OUT, TRACEBACK, Headers, Outgoing, lightened
 from streamfw.observe import logs
 from streamfw.outcome import Policy
@@ -102,10 +102,10 @@ def test_the_place_is_in_the_app_and_not_in_a_library():
     def parse():
         json.loads("{")
 
-    assert place_of(caught(parse)).endswith(" in parse")
+    assert error_location(caught(parse)).endswith(" in parse")
     timeout = TimeoutError()
     timeout.__cause__ = caught(price, "tea")
-    assert (place_of(timeout), place_of(TimeoutError())) == (PLACE, "")
+    assert (error_location(timeout), error_location(TimeoutError())) == (PLACE, "")
 
 
 def test_the_place_of_an_installed_app_is_in_its_package(tmp_path, monkeypatch):
@@ -114,7 +114,7 @@ def test_the_place_of_an_installed_app_is_in_its_package(tmp_path, monkeypatch):
     exec(compile("def get(): 1 / 0", str(root / "client" / "api.py"), "exec"), names)
     exec(compile("def ship(): get()", str(root / "shop" / "orders.py"), "exec"), names)
     error = caught(names["ship"])
-    assert place_of(error.with_traceback(error.__traceback__.tb_next)) == "shop/orders.py:1 in ship"
+    assert error_location(error.with_traceback(error.__traceback__.tb_next)) == "shop/orders.py:1 in ship"
 
 
 def test_a_failure_has_its_place_after_the_working_directory_was_removed(tmp_path, monkeypatch):
@@ -122,7 +122,7 @@ def test_a_failure_has_its_place_after_the_working_directory_was_removed(tmp_pat
     (gone := tmp_path / "release").mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert place_of(caught(exec, compile("1 / 0", f"{gone}/shop.py", "exec"))) == f"{gone}/shop.py:1 in <module>"
+    assert error_location(caught(exec, compile("1 / 0", f"{gone}/shop.py", "exec"))) == f"{gone}/shop.py:1 in <module>"
 
 
 def test_a_letter_has_causes_and_no_passwords():
@@ -160,7 +160,7 @@ def circle():
 def test_every_traceback_is_bounded(fail, caplog):
     policy = Policy(1, told=logs.SubscriberLog("ship", Subscription("orders")).failed)
     text = policy.outcome(MESSAGE, caught(fail)).details[TRACEBACK]
-    assert len(text.encode()) <= MOST_TRACEBACK and "\0" not in text and "test_observe_failures.py" in text
+    assert len(text.encode()) <= MAX_TRACEBACK_BYTES and "\0" not in text and "test_observe_failures.py" in text
     assert "Traceback" in caplog.text and len(caplog.text) < 20_000
 
 
@@ -171,7 +171,7 @@ def test_a_letter_that_is_too_large_loses_its_traceback_before_any_other_header(
 
 
 def test_each_kind_of_failure_has_one_traceback_per_hour(caplog, monkeypatch):
-    monkeypatch.setattr(logs, "_KINDS", 3)
+    monkeypatch.setattr(logs, "_MAX_FAILURE_KINDS", 3)
     policy = Policy(told=logs.SubscriberLog("ship", Subscription("orders")).failed)
     errors = [caught(price, "tea"), caught(price, "jam"), caught(throw, KeyError()), caught(price, [])]
     for error in (*errors, caught(throw, OSError()), caught(price, "milk")):

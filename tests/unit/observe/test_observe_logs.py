@@ -20,8 +20,8 @@ import pytest
 
 from streamfw import App, Backoff, Batch, DeadLetter, Drop, Message, Retry, subscriber
 from streamfw.broker import Delivery, Subscription
-from streamfw.contracts.slot import Slot
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.contracts.slot import WorkerState
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.engine.runtime.offload.child import Setup
 from streamfw.errors import LeaseLost, Rejected
 from streamfw.observe import JsonFormatter, TextFormatter, configure_logging
@@ -224,8 +224,8 @@ async def test_a_transaction_that_broke_says_of_which_message(caplog: pytest.Log
 
     async def handler(message: Any) -> None: ...
 
-    slot = Slot(None, lambda: 0.0)
-    slot.start(InTransaction(handler, Lost().transaction, Ack()).call(delivery), copy_context())
+    slot = WorkerState(None, lambda: 0.0)
+    slot.start(TransactionLayer(handler, Lost().transaction, Ack()).call(delivery), copy_context())
     await slot.task
     (record,) = caplog.records
     assert facts(record, "source", "message_id", "attempt", "key") == ("orders", "m-1", 3, "k")
@@ -411,11 +411,11 @@ def test_an_app_that_runs_logs_as_its_settings_say(form: str, level: str) -> Non
 def test_a_child_process_logs_in_the_form_of_its_parent() -> None:
     with bare_root():
         configure_logging(json=True, level="WARNING", stream=io.StringIO())
-        setup = Setup.here([])
+        setup = Setup.for_this_process([])
     assert (setup.log_json, setup.log_level) == (True, logging.WARNING)
     with bare_root():
         configure_logging(stream=io.StringIO())
-        assert not Setup.here([]).log_json
+        assert not Setup.for_this_process([]).log_json
 
 
 async def test_an_error_of_many_megabytes_makes_a_short_record(caplog: pytest.LogCaptureFixture) -> None:

@@ -123,7 +123,7 @@ async def test_workers_are_not_replaced_for_it() -> None:
             await app.publish("orders", order)
         await eventually(lambda: len(handled) == 20)
         (pump,) = pumps_of(app)
-        assert (pump.worker_pool.replaced, pump.worker_pool.isolated) == (0, False)
+        assert (pump.worker_pool.replaced, pump.worker_pool.isolates_contexts) == (0, False)
 
 
 async def test_middleware_is_within_the_span_and_sees_the_headers() -> None:

@@ -4,7 +4,7 @@ import httpx
 
 from streamfw import App, Backoff, subscriber
 from streamfw.integrations.asgi import health, liveness, readiness
-from streamfw.observe.http.server import Report, _application
+from streamfw.observe.http.server import Report, _make_asgi_app
 from streamfw.testing.synthetic import PositionalBroker
 from tests.helpers import eventually
 
@@ -15,7 +15,7 @@ async def body_of(web, url):
 
 
 async def test_a_crowded_subscriber_shows_only_its_state(monkeypatch):
-    monkeypatch.setattr("streamfw.engine.runtime.health.diagnosis.CROWDED", 0)
+    monkeypatch.setattr("streamfw.engine.runtime.health.diagnosis.FULL_AFTER_SECONDS", 0)
 
     @subscriber("orders", ordered_by="key", held=5, attempts=None, backoff=Backoff(first=50, jitter=False))
     async def ship(item: str) -> None:
@@ -29,7 +29,7 @@ async def test_a_crowded_subscriber_shows_only_its_state(monkeypatch):
         for number in range(200):
             await app.publish("orders", "tea", key="private key", message_id=f"private {number}")
         await eventually(lambda: not app.health().ok)
-        port = _application(Processes(), None, local=True)
+        port = _make_asgi_app(Processes(), None, is_local=True)
         bodies = [await body_of(probe(app), "http://shop.test") for probe in (health, liveness, readiness)]
         bodies += [await body_of(port, f"http://shop.test/health/{path}") for path in ("live", "ready")]
         assert [("held" in body, "private" in body) for body in bodies] == [(True, False)] * 5

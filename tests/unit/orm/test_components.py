@@ -8,10 +8,10 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from streamfw.brokerkit.store.host import HOST
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.orm.base import is_lost
+from streamfw.orm.base import is_connection_closed
 from streamfw.orm.sqlalchemy import Sessions
 from tests.unit.inbox.rig import using
 
@@ -64,7 +64,7 @@ async def test_a_transaction_needs_exactly_one_engine(beside_memory):
 @pytest.mark.parametrize(("error", "kind"), [(OSError, BrokerUnavailable), (ImportError, BrokerRefused)])
 @pytest.mark.virtual_time
 async def test_a_connection_that_cannot_be_opened(error, kind, beside_memory):
-    HOST.set(host := Mock(run=AsyncMock(side_effect=lambda function: function())))
+    SYNC_TEST_THREAD.set(host := Mock(run=AsyncMock(side_effect=lambda function: function())))
     engine = create_engine("sqlite://", creator=Mock(side_effect=error("first\nsecond")))
     with pytest.raises(kind, match=f"{error.__name__}: first$"):
         await Sessions(sessionmaker(engine)).lend(None, beside_memory)
@@ -74,4 +74,4 @@ async def test_a_connection_that_cannot_be_opened(error, kind, beside_memory):
 @pytest.mark.parametrize("lost", [False, True])
 def test_each_driver_tells_of_a_lost_connection(lost):
     drivers = Fake(closed=lost), Fake(is_closed=lambda: lost), Fake(open=not lost), Fake()
-    assert list(map(is_lost, drivers)) == [lost, lost, lost, False]
+    assert list(map(is_connection_closed, drivers)) == [lost, lost, lost, False]

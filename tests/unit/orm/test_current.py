@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from streamfw import current_connection, current_transaction
 from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.orm.base import watch_orms
-from streamfw.orm.current import OfHandler
-from streamfw.orm.escapes import note_effect, note_using
+from streamfw.orm.current import HandlerTransaction
+from streamfw.orm.escapes import check_effect, check_using
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT
 from tests.transactions.sites import Base, Sale
 
@@ -29,7 +29,7 @@ def in_handler(unit, function, *arguments, committed=None):
 @pytest.mark.parametrize("is_open", [False, True])
 def test_an_open_connection_goes_before_the_handler(is_open):
     unit = Fake(connection=object(), loan=None)
-    of_handler = OfHandler(unit, unit.connection)
+    of_handler = HandlerTransaction(unit, unit.connection)
     for connection in [
         Fake(in_atomic_block=is_open),
         Fake(in_transaction=is_open, session_factory=None),
@@ -57,7 +57,7 @@ def test_the_handlers_own_app_needs_a_connection_only_for_a_second_name(target):
         return Fake(address=lambda: f"postgres://{host}/shop", offers=lambda _: is_database)
 
     brokers = {"other": broker("b"), "twin": broker("a"), "plain": broker("a", False), "db": broker("a")}
-    transaction = OfHandler(Fake(belongs_to="db".__eq__), "session")
+    transaction = HandlerTransaction(Fake(belongs_to="db".__eq__), "session")
     assert transaction.for_app(brokers, connection_of, target) == ("session" if target == "twin" else None)
 
 
@@ -108,7 +108,7 @@ def test_a_publish_escapes_if_its_transaction_has_written(steps, using, caplog, 
     session.commit()
     results = {}
     actions = {
-        "publish": lambda: note_effect("a publish"),
+        "publish": lambda: check_effect("a publish"),
         "begin": session.begin,
         "commit": session.commit,
         "rollback": session.rollback,
@@ -153,5 +153,5 @@ def test_without_a_handler_the_atomic_block_of_django_counts(configured, is_open
 def test_a_publish_of_a_handler_on_another_connection_escapes(using, said, caplog, monkeypatch):
     monkeypatch.setattr("streamfw.orm.escapes._warned", set())
     for name, warnings in (None, 0), ("bill", 1):
-        in_handler(Fake(loan=None, _subscriber=name), note_using, "a publish", using)
+        in_handler(Fake(loan=None, _subscriber=name), check_using, "a publish", using)
         assert caplog.text.count(f"a publish on {said}") == warnings

@@ -7,7 +7,7 @@ import pytest
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerRefused
 from streamfw.orm.effects import Effect
-from streamfw.orm.joining.ledger import Ledger, Work
+from streamfw.orm.joining.ledger import GuestTransaction, SavepointLedger
 
 MIXED = "would also undo"
 OPEN = "still open"
@@ -19,8 +19,8 @@ class Handler:
 
     def __init__(self):
         self.watch = StatementWatch()
-        self.ledger = Ledger(self.watch, self.send)
-        self.sessions = defaultdict(Work)
+        self.ledger = SavepointLedger(self.watch, self.send)
+        self.sessions = defaultdict(GuestTransaction)
         self.sent = []
         self.meanwhile = bool
 
@@ -39,7 +39,7 @@ class Handler:
                 case ["call"]:
                     self.call = self.ledger.new_position()
                 case ["forgive"]:
-                    self.ledger.forgive(self.call)
+                    self.ledger.forget_all_since(self.call)
                 case ["savepoint" | "rollback", *_]:
                     self.send(step)
                 case [name, action]:
@@ -51,12 +51,12 @@ class Handler:
         elif action in ("commit", "undo"):
             if action == "undo":
                 self.ledger.undo(work, len(work.levels) - 1)
-            self.ledger.end(work, len(work.levels) - 1)
+            self.ledger.end_levels(work, len(work.levels) - 1)
         else:
-            self.ledger.prepare(work)
-            position = self.ledger.add(work, Effect.WRITE if action == "miss" else Effect[action.upper()])
+            self.ledger.ensure_savepoint(work)
+            position = self.ledger.record_statement(work, Effect.WRITE if action == "miss" else Effect[action.upper()])
             if action == "miss":  # an update that finds no row
-                self.ledger.note_no_write(work, position)
+                self.ledger.record_no_rows_changed(work, position)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_the_savepoints_and_the_verdict(steps, sent, refusal):
 def test_a_refusal_names_the_first_write_of_its_session(ending, monkeypatch):
     handler = Handler()
     for line, steps in enumerate(["a read", "a write", "a write", ending]):
-        monkeypatch.setattr("streamfw.orm.joining.ledger.user_place", lambda line=line: f"shop.py:{line}")
+        monkeypatch.setattr("streamfw.orm.joining.ledger.user_code_location", lambda line=line: f"shop.py:{line}")
         handler.play(steps)
     with pytest.raises(BrokerRefused, match=r"stored: shop\.py:1: "):
         handler.ledger.check_commit()

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from streamfw.orm.effects import NAMED_LOCKS, Effect, parsed
-from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions
+from streamfw.orm.effects import NAMED_LOCKS, Effect, parse_statement
+from streamfw.orm.sqlalchemy_functions import effect_with_functions, forget_functions
 
 
 @pytest.mark.parametrize(
@@ -26,12 +26,12 @@ from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions
 )
 @pytest.mark.parametrize("padding", [0, 10_000])
 def test_the_effect_and_the_tables(sql, effect, tables, padding):
-    statement = parsed(sql + " " * padding)
+    statement = parse_statement(sql + " " * padding)
     assert (statement.effect.name, statement.tables) == (effect, set(tables.split()))
 
 
 def test_a_named_lock_counts_as_a_table():
-    assert parsed("select get_lock('a', 1)") == ("select", Effect.LOCK, {"get_lock"}, {NAMED_LOCKS})
+    assert parse_statement("select get_lock('a', 1)") == ("select", Effect.LOCK, {"get_lock"}, {NAMED_LOCKS})
 
 
 def test_the_database_is_asked_once_about_each_function():
@@ -45,8 +45,8 @@ def test_the_database_is_asked_once_about_each_function():
         ("select abs(1)", Effect.READ, 1),
         ("select max(1), sell(1)", Effect.WRITE, 2),
     ]:
-        assert effect_on(connection, parsed(sql)) is effect
+        assert effect_with_functions(connection, parse_statement(sql)) is effect
         assert cursor.execute.call_count == cursor.close.call_count == queries
     cursor.fetchall.return_value = [("abs",)]
     forget_functions(connection.dialect)
-    assert effect_on(connection, parsed("select abs(1)")) is Effect.WRITE
+    assert effect_with_functions(connection, parse_statement("select abs(1)")) is Effect.WRITE

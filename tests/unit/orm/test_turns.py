@@ -10,13 +10,13 @@ from tests.virtual_time import elapsed
 
 
 def take_in_task(reservation, only_reads=False):
-    return asyncio.create_task(greenlet_spawn(reservation.take, only_reads))
+    return asyncio.create_task(greenlet_spawn(reservation.reserve_nested, only_reads))
 
 
 def nested(owners):
     reservations = [Reservation(blocking=True)]
     for owner in owners:
-        reservations.append(reservations[0].take(only_reads=False))
+        reservations.append(reservations[0].reserve_nested(only_reads=False))
         reservations[-1].owner = owner
     return reservations[1:]
 
@@ -36,7 +36,7 @@ def nested(owners):
 @pytest.mark.virtual_time
 async def test_a_holder_is_passed_after_a_wait(facts, waits):
     handler = Reservation(blocking=False)
-    holder = await (take_in_task(handler) if "task_ended" in facts else greenlet_spawn(handler.take, False))
+    holder = await (take_in_task(handler) if "task_ended" in facts else greenlet_spawn(handler.reserve_nested, False))
     holder.is_exclusive = "locks" in facts
     holder.excludes_readers = "streams" in facts
     for _ in range(2):
@@ -56,7 +56,7 @@ async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
         return elapsed()
 
     handler = Reservation(blocking=False)
-    outer = await greenlet_spawn(handler.take, False)
+    outer = await greenlet_spawn(handler.reserve_nested, False)
     sessions = asyncio.gather(*(session(outer) for _ in range(3)))
     await asyncio.sleep(0.5)
     if within_ended_turn:
@@ -70,7 +70,7 @@ async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
 async def test_a_turn_lasts_until_the_one_within_it_has_ended():
     handler = Reservation(blocking=False)
     for seconds in 0.2, 0.6:
-        asyncio.get_running_loop().call_later(seconds, (await greenlet_spawn(handler.take, False)).end)
+        asyncio.get_running_loop().call_later(seconds, (await greenlet_spawn(handler.reserve_nested, False)).end)
     await take_in_task(handler)
     assert elapsed() == 0.6
 
@@ -92,16 +92,16 @@ def test_what_an_overtaken_task_may_not_do(relies_on, changes, passed, refused, 
     holder = reservations[holder_at]
     holder.tables = set(relies_on)
     reservations[0].was_passed = passed
-    reservations[writer_at].note_change(set(changes))
+    reservations[writer_at].record_change(set(changes))
     assert (holder.is_overtaken(True), holder.is_overtaken(False)) == ("read" in refused, "write" in refused)
 
 
 def test_a_task_is_overtaken_in_all_its_sessions_and_only_by_others():
     locking, other, writing = reservations = nested("xyx")
     locking.tables = {"a"}
-    writing.note_change({"a"})
+    writing.record_change({"a"})
     assert not locking.is_overtaken(False)
-    other.note_change({"a"})
+    other.record_change({"a"})
     assert [reservation.is_overtaken(False) for reservation in reservations] == [True, False, True]
     locking.end()
     assert not writing.is_overtaken(False)

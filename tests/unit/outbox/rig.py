@@ -7,11 +7,11 @@ from itertools import count
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.relays import HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw.errors import Blocked, BrokerRefused, BrokerUnavailable, Rejected, Unavailable, Unroutable
-from streamfw.errors.publishes import caused
+from streamfw.errors.publishes import with_cause
 from streamfw.message import Message, Outgoing
 from streamfw.outbox.outbox import row_of
 from streamfw.outbox.ownership import Origin
-from streamfw.outbox.sharing import queue_to
+from streamfw.outbox.sharing import queue_of_target
 from tests.unit.inbox.rig import spied
 from tests.virtual_time import now
 
@@ -25,7 +25,7 @@ class NoRight(BrokerRefused):
 
 
 FULL = Full("full")
-NO_RIGHT = caused(Rejected("no right"), NoRight())
+NO_RIGHT = with_cause(Rejected("no right"), NoRight())
 UNHEARD = Unroutable("unheard")
 OUTAGE = Unavailable("outage")
 AWAY = BrokerUnavailable("away")
@@ -48,7 +48,7 @@ async def running(component):
 
 
 def queue(relay):
-    return queue_to(COMMON, relay)
+    return queue_of_target(COMMON, relay)
 
 
 def origin(relay):

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from streamfw import Backoff, DeadLetter
 from streamfw.outbox import Outbox
-from streamfw.outbox.held import Held
-from streamfw.outbox.held_count import HeldCount
-from streamfw.outbox.held_names import HeldName
-from streamfw.outbox.sharing import Sharing
+from streamfw.outbox.held import HeldRowSender
+from streamfw.outbox.held_count import HeldRowCounter
+from streamfw.outbox.held_names import HeldNameState
+from streamfw.outbox.sharing import RowRouter
 from tests.virtual_time import elapsed, in_virtual_time
 
 from .rig import AWAY, COMMON, FULL, NO_RIGHT, OUTAGE, SHOP, UNHEARD, Store, ids, queue, rows
@@ -24,8 +24,8 @@ class Process:
 
     def __init__(self, texts="", store=None, me=SHOP, batch=500, **refusals):
         self.store = store or Store()
-        self.sharing = Sharing(self.store, COMMON, me)
-        self.held = Held(Outbox(backoff=BACKOFF, batch=batch), self.sharing, self.store, self.send, "relaying")
+        self.sharing = RowRouter(self.store, COMMON, me)
+        self.held = HeldRowSender(Outbox(backoff=BACKOFF, batch=batch), self.sharing, self.store, self.send, "relaying")
         self.refusals = refusals
         self.calls = []
         self.times = []
@@ -34,7 +34,7 @@ class Process:
 
     def hold(self, texts, of=SHOP):
         for row in rows(texts, of):
-            self.store.put(self.sharing.held_queue(row, left=False), [row])
+            self.store.put(self.sharing.held_queue(row, is_left=False), [row])
         self.held.wake()
 
     async def send(self, rows):
@@ -98,14 +98,14 @@ async def test_only_the_oldest_rows_are_searched(before, calls):
 async def test_the_tries_of_a_refused_name_and_when_another_name_passes_it(error, tries, passes_at):
     async with Process("ak1 bk1", a=error).running() as process:
         await asyncio.sleep(4.9)
-        assert process.held.reason is None
+        assert process.held.unhealthy_reason is None
         await asyncio.sleep(6.6)
-        assert process.held.reason.startswith(f"relaying failed: {error}; {2 - len(passes_at)} messages wait")
+        assert process.held.unhealthy_reason.startswith(f"relaying failed: {error}; {2 - len(passes_at)} messages wait")
         for row, times in ("ak1", tries), ("bk1", passes_at):
             assert [round(at) for call, at in zip(process.calls, process.times, strict=True) if call == row] == times
         process.refusals.clear()
         await asyncio.sleep(8)
-        assert (process.held.reason, process.held.count, process.held.accepted) == (None, 0, set())
+        assert (process.held.unhealthy_reason, process.held.count, process.held.accepted_queues) == (None, 0, set())
 
 
 @in_virtual_time
@@ -166,10 +166,10 @@ async def test_a_relay_that_stands_back_ends_its_turn():
     async with Process("ak1 ak2").running() as process:
         process.takes = 1
         await asyncio.sleep(0.5)
-        process.held.stands_back = True
+        process.held.is_standby = True
         await asyncio.sleep(20)
         assert process.calls == ["ak1"]
-        process.held.stands_back = False
+        process.held.is_standby = False
         await asyncio.sleep(3)
         assert process.calls == ["ak1", "ak2"]
 
@@ -192,20 +192,20 @@ async def test_an_idle_relay_looks_only_when_it_is_woken_or_the_store_has_failed
         await asyncio.sleep(10)
         process.store.look.side_effect = AWAY
         await asyncio.sleep(10)
-        assert process.held.reason is None
+        assert process.held.unhealthy_reason is None
         process.hold("ak2")
         await asyncio.sleep(4)
-        assert process.held.reason == "relaying failed: away"
+        assert process.held.unhealthy_reason == "relaying failed: away"
         process.store.look.side_effect = None
         await asyncio.sleep(4)
-        assert (process.times, process.held.reason) == ([0, 26], None)
+        assert (process.times, process.held.unhealthy_reason) == ([0, 26], None)
 
 
 @pytest.mark.parametrize(("error", "accepted"), [(OUTAGE, 1), (UNHEARD, 0)])
 @in_virtual_time
 async def test_a_name_counts_as_accepted_until_it_is_refused_itself(error, accepted):
     process = await Process("ak1 ak2", ak2=error).run_for(0.5)
-    assert len(process.held.accepted) == accepted
+    assert len(process.held.accepted_queues) == accepted
 
 
 @in_virtual_time
@@ -214,7 +214,7 @@ async def test_rows_that_another_relay_sends_are_noticed():
         await asyncio.sleep(1)
         await process.store.remove([1, 2])
         await asyncio.sleep(6)
-        assert (len(process.held.accepted), process.held.count, process.calls) == (2, 2, ["ak1", "bj1"])
+        assert (len(process.held.accepted_queues), process.held.count, process.calls) == (2, 2, ["ak1", "bj1"])
 
 
 @pytest.mark.parametrize(
@@ -229,35 +229,39 @@ async def test_rows_of_a_running_neighbour_are_only_logged(alive, apps, is_healt
     for app in apps.split():
         process.hold("ak1", replace(SHOP, app=app))
     await process.run_for(8)
-    assert (process.held.reason is None) == is_healthy
+    assert (process.held.unhealthy_reason is None) == is_healthy
     assert "3 messages wait" in caplog.text
 
 
 @pytest.mark.parametrize("ending", ["accepted", "gone"])
 @pytest.mark.parametrize(("error", "again_at", "since"), [(FULL, 105, 100), (FULL, 107, 107), (UNHEARD, 105, 105)])
 def test_a_refusal_begins_anew_unless_a_queue_was_lately_full(error, again_at, since, ending):
-    name = HeldName(BACKOFF, 6)
-    assert not name.note_first(1, 100)
-    name.refused(error, 100)
+    name = HeldNameState(BACKOFF, 6)
+    assert not name.record_oldest(1, 100)
+    name.record_refusal(error, 100)
     if ending == "accepted":
-        name.accepted()
-    assert name.note_first(2, 100) == (ending == "gone")
+        name.record_success()
+    assert name.record_oldest(2, 100) == (ending == "gone")
     assert name.is_open(100)
-    assert not name.begins_search(200)
-    name.refused(error, again_at)
+    assert not name.start_search_if_due(200)
+    name.record_refusal(error, again_at)
     assert (name.refusal.since, name.retry_at) == (since, again_at + 1)
 
 
 def test_the_times_of_searches_and_of_leaving_rows_to_others():
-    name = HeldName(BACKOFF, 6)
-    name.refused(NO_RIGHT, 100)
-    assert (name.is_for_others(105), name.is_for_others(107), name.begins_search(200)) == (True, False, False)
-    name.note_first(1, 100)
-    name.note_first(2, 102)
+    name = HeldNameState(BACKOFF, 6)
+    name.record_refusal(NO_RIGHT, 100)
+    assert (name.is_left_to_others(105), name.is_left_to_others(107), name.start_search_if_due(200)) == (
+        True,
+        False,
+        False,
+    )
+    name.record_oldest(1, 100)
+    name.record_oldest(2, 102)
     assert (name.refusal.since, name.retry_at) == (102, 108)
-    name.refused(NO_RIGHT, 109)
-    assert not name.is_for_others(109)
-    assert [at for at in range(110, 137) if name.begins_search(at)] == [130, 133, 136]
+    name.record_refusal(NO_RIGHT, 109)
+    assert not name.is_left_to_others(109)
+    assert [at for at in range(110, 137) if name.start_search_if_due(at)] == [130, 133, 136]
 
 
 @pytest.mark.parametrize(
@@ -275,16 +279,16 @@ async def test_rows_are_counted_again_after_enough_changes_or_time(added, is_out
     held = f"{queue(SHOP)}.a"
     store = Store()
     store.put(held, rows("ak1") * 100)
-    count = HeldCount(store)
+    count = HeldRowCounter(store)
     assert await count.update([held]) == {held: 100}
     await store.remove([1])
     store.put(held, rows("ak1") * added)
-    count.removed(held, 999)
-    count.removed("another", 1)
+    count.record_removal(held, 999)
+    count.record_removal("another", 1)
     assert count.total == 100
     assert await count.update([held]) == ({held: 100 + added} if added else {})
     if is_outdated:
-        count.outdate()
+        count.mark_outdated()
     await asyncio.sleep(pause)
     assert await count.update([held]) == {}
     assert count.total == 100 + added - is_exact
@@ -298,5 +302,5 @@ async def test_added_rows_count_once_before_the_next_look(is_counted):
     process = Process("ak1 ak2", a=UNHEARD)
     if is_counted:
         await process.run_for(0.01)
-    process.held.note_added(2)
+    process.held.record_added(2)
     assert process.held.count == 2

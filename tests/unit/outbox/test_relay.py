@@ -12,10 +12,10 @@ from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, Un
 from streamfw.memory import MemoryBroker
 from streamfw.message import DUE
 from streamfw.outbox import Outbox
-from streamfw.outbox.leftovers import Leftovers
-from streamfw.outbox.reach import Reach, Subscribers
+from streamfw.outbox.leftovers import LeftoverMonitor
+from streamfw.outbox.reach import RelayFailover, SubscriberControl
 from streamfw.outbox.relay import Relay
-from streamfw.outbox.sharing import Sharing
+from streamfw.outbox.sharing import RowRouter
 from tests.unit.inbox.rig import message, using
 from tests.virtual_time import in_virtual_time
 
@@ -39,7 +39,7 @@ class Process:
         self.check = AsyncMock(return_value=Health(True))
         outbox = Outbox("db", backoff=Backoff(first=1, max=30, jitter=False), **options)
         self.relay = Relay(outbox, SharedMemory(), "default", origin(SHOP), self.forward)
-        self.relay.running = Mock(Subscribers, **{"is_paused.return_value": False})
+        self.relay.running = Mock(SubscriberControl, **{"is_paused.return_value": False})
         self.common, self.own = (one.handler for one in self.relay.subscribers())
 
     def connection(self, name):
@@ -211,13 +211,13 @@ async def test_a_relay_stands_back_until_its_broker_answers_or_the_other_relay_e
 
 
 class Watched:
-    """A `Reach` beside another relay that always reaches the broker."""
+    """A `RelayFailover` beside another relay that always reaches the broker."""
 
     def __init__(self, **check):
         self.store = Store()
-        self.sharing = Sharing(self.store, COMMON, SHOP)
+        self.sharing = RowRouter(self.store, COMMON, SHOP)
         self.check = AsyncMock(**check or {"return_value": Health(True)})
-        self.reach = Reach("relaying", lambda: self, 3)
+        self.reach = RelayFailover("relaying", lambda: self, 3)
 
     def call(self, *answers, takes=0):
         return self.reach.call([outgoing("ak1")] * len(answers), lambda: asyncio.sleep(takes, answers))
@@ -225,9 +225,9 @@ class Watched:
     async def stands_back(self, after=3, is_paused=False):
         await asyncio.sleep(after)
         await self.store.take_turn(BEAT, 2, 2)
-        await self.reach.look(self.sharing, self.store, is_paused)
-        assert (self.sharing.stand_in is None) == (self.reach.reason is None)
-        return self.reach.reason is not None
+        await self.reach.poll(self.sharing, self.store, is_paused)
+        assert (self.sharing.substitute_queue is None) == (self.reach.standby_reason is None)
+        return self.reach.standby_reason is not None
 
 
 async def hang():
@@ -303,9 +303,9 @@ async def test_a_timeout_of_the_broker_is_not_taken_for_standing_back():
 async def test_an_app_without_a_relay_looks_for_leftovers_unless_it_may_not(failure, looks):
     store = Store(replace(SHOP, alive=False))
     store.put(COMMON, rows("ak1"))
-    leftovers = Leftovers("shop")
+    leftovers = LeftoverMonitor("shop")
     await leftovers.begin(Mock(connection=lambda name: store))
-    assert leftovers.health() == Health(False, origin(SHOP).advice("Outbox"))
+    assert leftovers.health() == Health(False, origin(SHOP).describe_stranded("Outbox"))
     async with running(leftovers):
         store.look.side_effect = failure
         await asyncio.sleep(15)

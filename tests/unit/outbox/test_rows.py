@@ -6,7 +6,7 @@ import pytest
 
 from streamfw import TOMBSTONE
 from streamfw.message import Headers, Outgoing
-from streamfw.outbox.outbox import restored, row_of
+from streamfw.outbox.outbox import restore_message, row_of
 
 OPTIONS = [
     ("body", b""),
@@ -26,7 +26,7 @@ OPTIONS = [
 def test_no_option_is_lost(stamped):
     for options in combinations_with_replacement(OPTIONS, 2):
         message = Outgoing(**{"name": "orders", "body": b"1", "message_id": "id", **dict(options)})
-        sent = restored(row_of(message, "default", stamped=stamped))
+        sent = restore_message(row_of(message, "default", stamped=stamped))
         assert set(sent.headers.pairs) >= set(message.headers.pairs)
         for field in set(Outgoing.__struct_fields__) - {"headers"}:
             assert getattr(sent, field) == getattr(message, field), options

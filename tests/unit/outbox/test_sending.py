@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from streamfw.outbox.delays import Delays
-from streamfw.outbox.outbox import restored
-from streamfw.outbox.probes import Probes
-from streamfw.outbox.refusals import Refusals
+from streamfw.outbox.delays import DelayAdjuster
+from streamfw.outbox.outbox import restore_message
+from streamfw.outbox.probes import FullQueueThrottle
+from streamfw.outbox.refusals import RefusalTracker
 from tests.virtual_time import in_virtual_time, now
 
 from .rig import FULL, OUTAGE, UNHEARD, ids, outgoing, rows, stored
@@ -34,13 +34,13 @@ async def rests(delays, texts, waits, delay=60):
 )
 @in_virtual_time
 async def test_the_wait_is_taken_off_a_delay(texts, waits, delay, expected):
-    assert await rests(Delays(AsyncMock(return_value=[None] * 4)), texts, waits, delay) == expected
+    assert await rests(DelayAdjuster(AsyncMock(return_value=[None] * 4)), texts, waits, delay) == expected
 
 
 @pytest.mark.parametrize(("answer", "pause", "rest"), [(None, 1, 59), (None, 5, 56), (OUTAGE, 5, 42.25)])
 @in_virtual_time
 async def test_a_message_does_not_overtake_the_one_that_was_sent_before(answer, pause, rest):
-    delays = Delays(AsyncMock(return_value=[answer] * 2))
+    delays = DelayAdjuster(AsyncMock(return_value=[answer] * 2))
     await rests(delays, "ak1 aj1", [3.25, 3.25])
     await asyncio.sleep(pause)
     assert await rests(delays, "ak2 aj2", [20, 20]) == [rest, rest]
@@ -48,8 +48,8 @@ async def test_a_message_does_not_overtake_the_one_that_was_sent_before(answer, 
 
 @in_virtual_time
 async def test_the_keys_that_were_used_last_are_remembered(monkeypatch):
-    monkeypatch.setattr("streamfw.outbox.delays._KEYS", 2)
-    delays = Delays(AsyncMock(return_value=[None] * 5))
+    monkeypatch.setattr("streamfw.outbox.delays._MAX_REMEMBERED_KEYS", 2)
+    delays = DelayAdjuster(AsyncMock(return_value=[None] * 5))
     await rests(delays, "ak1 aj1 ax1 ay1 ak2", [0] * 5)
     assert await rests(delays, "ak3 aj3 ax3 ay3", [12.25] * 4) == [60, 50, 50, 60]
 
@@ -58,8 +58,8 @@ async def test_the_keys_that_were_used_last_are_remembered(monkeypatch):
 async def test_a_delay_runs_from_the_publish_although_its_row_was_moved():
     (row,) = rows("a-1", delay=60)
     await asyncio.sleep(10)
-    message = restored(row)
-    await Delays(AsyncMock()).send([stored(row)], [message])
+    message = restore_message(row)
+    await DelayAdjuster(AsyncMock()).send([stored(row)], [message])
     assert message.delay == pytest.approx(50)
 
 
@@ -74,7 +74,7 @@ async def test_repeated_messages_probe_a_queue_that_was_lately_full(pause, expec
         return [FULL if one.message_id == "a-5" else None for one in messages]
 
     calls = []
-    probes = Probes(10)
+    probes = FullQueueThrottle(10)
     first = [outgoing(text) for text in ("a-1", "b-1", "c-1")]
     await probes.send(first, first, AsyncMock(return_value=[FULL, FULL, UNHEARD]))
     await asyncio.sleep(pause)
@@ -95,11 +95,11 @@ async def test_repeated_messages_probe_a_queue_that_was_lately_full(pause, expec
 )
 @in_virtual_time
 async def test_health_fails_while_messages_wait_and_none_moves(then, unhealthy):
-    refusals = Refusals("sending")
-    refusals.note(rows("a-1 a-2"), [OUTAGE, OUTAGE], 10)
+    refusals = RefusalTracker("sending")
+    refusals.record(rows("a-1 a-2"), [OUTAGE, OUTAGE], 10)
     await asyncio.sleep(3)
-    refusals.note(rows(" ".join(then)), list(then.values()), 10)
+    refusals.record(rows(" ".join(then)), list(then.values()), 10)
     await asyncio.sleep(0.5)
     for second in range(3, 60):
-        assert refusals.reason() == ("sending failed: outage" if second in unhealthy else None), second
+        assert refusals.unhealthy_reason() == ("sending failed: outage" if second in unhealthy else None), second
         await asyncio.sleep(1)

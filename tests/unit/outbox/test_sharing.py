@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw.errors import BrokerUnavailable
-from streamfw.outbox.fates import HERE, Move
-from streamfw.outbox.outbox import SORTED
-from streamfw.outbox.ownership import Origin, alias_mistakes, left_from, owners_of
-from streamfw.outbox.sharing import Sharing, is_double
+from streamfw.outbox.fates import SEND_HERE, MoveStep
+from streamfw.outbox.outbox import SORTED_HEADER
+from streamfw.outbox.ownership import Origin, alias_mistakes, owners_of, skip_from_time
+from streamfw.outbox.sharing import RowRouter, is_duplicate
 from tests.virtual_time import in_virtual_time
 
 from .rig import BANK, COMMON, OUTAGE, SHOP, Store, ids, origin, queue, rows
@@ -55,7 +55,7 @@ def test_the_owners_of_a_row(of, relays, places):
     ],
 )
 def test_from_when_a_row_is_left_to_another_group(reader, of, owners, since):
-    assert left_from(reader, of, owners) == since
+    assert skip_from_time(reader, of, owners) == since
 
 
 @pytest.mark.parametrize("aliases", ["web", [""], ["web", 1], ["nothing://known"]])
@@ -65,35 +65,35 @@ def test_a_wrong_alias_is_named(aliases):
 
 @pytest.mark.parametrize(("target", "alias"), [("kafka://a", "kafka://a"), ("", "web"), ("memory:///web", "web")])
 def test_the_advice_names_an_alias_that_works(target, alias):
-    assert Origin("web", target).advice("Tracked").endswith(f"aliases=['{alias}'])")
-    assert Origin("web", target).advice("Outbox").endswith("outbox_aliases")
+    assert Origin("web", target).describe_stranded("Tracked").endswith(f"aliases=['{alias}'])")
+    assert Origin("web", target).describe_stranded("Outbox").endswith("outbox_aliases")
 
 
 @in_virtual_time
 async def test_no_row_overtakes_one_that_waits():
     store = Store(BANK, WIDER)
-    sharing = Sharing(store, COMMON, SHOP)
+    sharing = RowRouter(store, COMMON, SHOP)
     batch = [*rows("ak1"), *rows("ak2", BANK), *rows("aj3", None), *rows("ak4", FORMER)]
-    own, bank, wider, former = (Move(queue(one)) for one in (SHOP, BANK, WIDER, FORMER))
-    assert await sharing.sort(batch) == [HERE, bank, HERE, former]
+    own, bank, wider, former = (MoveStep(queue(one)) for one in (SHOP, BANK, WIDER, FORMER))
+    assert await sharing.route(batch) == [SEND_HERE, bank, SEND_HERE, former]
     store.put(own.queue, rows("ak0"))
-    assert await sharing.sort(batch) == [own, bank, own, former]
+    assert await sharing.route(batch) == [own, bank, own, former]
     store.put(wider.queue, rows("ax0"))
-    assert await sharing.sort(batch) == [own, bank, wider, former]
+    assert await sharing.route(batch) == [own, bank, wider, former]
 
 
 @pytest.mark.parametrize(("stand_in", "announced"), [(SHOP, []), (WIDER, [0])])
 @in_virtual_time
 async def test_a_relay_that_stands_back_hands_over_and_adopts_nothing(stand_in, announced):
     store = Store(BANK, WIDER, SHOP, replace(FORMER, target="kafka://a,z"))
-    sharing = Sharing(store, COMMON, SHOP)
+    sharing = RowRouter(store, COMMON, SHOP)
     for _ in range(2):
-        await sharing.leave_to(queue(stand_in))
+        await sharing.use_substitute(queue(stand_in))
         await sharing.announce()
     assert store.announced == announced
     store.put(f"{COMMON}.to-x", rows("ak0"))
-    assert await sharing.sort([*rows("ak1"), *rows("ak2", BANK)]) == [Move(queue(stand_in)), Move(queue(BANK))]
-    assert sharing.stand_ins() == [queue(SHOP), queue(WIDER)]
+    assert await sharing.route([*rows("ak1"), *rows("ak2", BANK)]) == [MoveStep(queue(stand_in)), MoveStep(queue(BANK))]
+    assert sharing.possible_substitutes() == [queue(SHOP), queue(WIDER)]
 
 
 @pytest.mark.parametrize(
@@ -119,15 +119,15 @@ async def test_rows_in_the_queues_of_another_address(me, others, of, expected, c
     store.put(f"{COMMON}.to-x", rows("ak0", None))
     store.put(queue(of), rows("ak1", of))
     store.put(f"{queue(of)}.held", rows("ak2", of))
-    sharing = Sharing(store, COMMON, me)
-    await sharing.look()
+    sharing = RowRouter(store, COMMON, me)
+    await sharing.snapshot()
     assert ids(store.waiting(sharing.queue)) == ("ak1 ak2" if expected == "adopted" else "")
-    assert sharing.strays == ([of] if expected in ("logged", "unhealthy") else [])
-    assert ("no running app sends them" in caplog.text) == bool(sharing.strays)
-    assert sharing.stranded == (of.advice("Outbox") if expected == "unhealthy" else None)
+    assert sharing.stray_origins == ([of] if expected in ("logged", "unhealthy") else [])
+    assert ("no running app sends them" in caplog.text) == bool(sharing.stray_origins)
+    assert sharing.stranded_report == (of.advice("Outbox") if expected == "unhealthy" else None)
     store.rows.clear()
     await sharing.adopt()
-    assert (sharing.strays, sharing.stranded) == ([], None)
+    assert (sharing.stray_origins, sharing.stranded_report) == ([], None)
 
 
 @in_virtual_time
@@ -135,7 +135,7 @@ async def test_held_rows_of_a_former_address_stay_where_they_are():
     store = Store(replace(WIDER, alive=False), BANK)
     for relay in WIDER, BANK:
         store.put(f"{queue(relay)}.held", rows("ak1", relay))
-    assert (await Sharing(store, COMMON, SHOP).look()).held == [f"{queue(WIDER)}.held"]
+    assert (await RowRouter(store, COMMON, SHOP).snapshot()).held_queues == [f"{queue(WIDER)}.held"]
 
 
 @pytest.mark.parametrize(
@@ -144,18 +144,18 @@ async def test_held_rows_of_a_former_address_stay_where_they_are():
 @in_virtual_time
 async def test_the_rows_that_follow_a_held_one(is_left, is_accepted, places):
     store = Store()
-    sharing = Sharing(store, COMMON, SHOP)
+    sharing = RowRouter(store, COMMON, SHOP)
     batch = rows("bk1 a-2 ak3 aj4 ak5")
     held = sharing.held_queue(batch[2], is_left)
     store.put(held, rows("ak0 a-0"))
     expected = {place: sharing.held_queue(batch[place], is_left or is_accepted) for place in places}
-    assert await sharing.behind_held(batch, [held], [held] * is_accepted) == expected
+    assert await sharing.find_rows_behind_held(batch, [held], [held] * is_accepted) == expected
 
 
 @in_virtual_time
 async def test_rows_are_handed_over_in_the_order_of_their_keys_or_not_at_all():
     store = Store()
-    sharing = Sharing(store, COMMON, SHOP)
+    sharing = RowRouter(store, COMMON, SHOP)
     moves = [(row, row.message_id[0]) for row in rows("ck1 ck2 bk3 ak4 b-5 a-6")]
     store.publish.side_effect = [[None, OUTAGE]]
     with pytest.raises(BrokerUnavailable, match="outage"):
@@ -179,9 +179,9 @@ async def test_rows_are_handed_over_in_the_order_of_their_keys_or_not_at_all():
 @in_virtual_time
 async def test_a_row_without_a_known_relay_is_judged_later(me, of, since, expected):
     store = Store()
-    await Sharing(store, COMMON, me).hand_over([(row, "later") for row in rows("ak1", of)])
+    await RowRouter(store, COMMON, me).hand_over([(row, "later") for row in rows("ak1", of)])
     (row,) = store.waiting("later")
     relays = [replace(WEB, since=since)]
-    assert is_double(row, relays) == expected
-    row.raw_headers = row.headers.merged({SORTED: "damaged"})
-    assert not is_double(row, relays)
+    assert is_duplicate(row, relays) == expected
+    row.raw_headers = row.headers.merged({SORTED_HEADER: "damaged"})
+    assert not is_duplicate(row, relays)

@@ -24,11 +24,11 @@ def server(states, read=()):
 async def begun(log_host, states, needed=(), read_on_primary=()):
     slots = EmitSlots(Mock(log_host=log_host))
     slots.needed.update(needed)
-    slots.standby = Mock(return_value=server(states))
+    slots.new_standby_connection = Mock(return_value=server(states))
     primary = server({} if log_host else states, read_on_primary)
     component = OutboxSlotHealth("db", slots, ["a", "b", "c"], ["dropped", "former"])
     await component.begin(Mock(connection=lambda name: Mock(publishing=primary)))
-    return component, slots.standby()
+    return component, slots.new_standby_connection()
 
 
 @hosts

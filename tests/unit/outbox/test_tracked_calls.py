@@ -16,7 +16,7 @@ from streamfw.errors import BrokerRefused, OutcomeUnknown, Rejected
 from streamfw.inbox.after_verdict import with_steps_after_verdict
 from streamfw.memory import MemoryBroker
 from streamfw.memory.tracked import MemoryTrackedMessages
-from streamfw.message import SEND, STAMP, Unique
+from streamfw.message import SEND_HEADER, STAMP_HEADER, Unique
 from streamfw.outbox import Tracked
 from streamfw.outbox.outbox import row_of
 from streamfw.outcome import ACK, DeadLetter, Retry
@@ -66,7 +66,9 @@ class Process(MarkStore):
     async def forward(self, messages, broker, ordered):
         assert (broker, ordered) == ("default", True)
         self.messages += messages
-        self.sends.append((int(elapsed()), " ".join(one.message_id + "*" * (SEND in one.headers) for one in messages)))
+        self.sends.append(
+            (int(elapsed()), " ".join(one.message_id + "*" * (SEND_HEADER in one.headers) for one in messages))
+        )
         return [self.answers.pop(0) if self.answers else None for _ in messages]
 
     @asynccontextmanager
@@ -114,7 +116,7 @@ async def test_the_sends_of_messages_that_nobody_acknowledges(answers, sends):
         assert process.component.progress() != before
         assert process.component.gauges() == {"waiting": 3, "oldest_seconds": pytest.approx(20, abs=1.1)}
     for first, last in zip(process.messages[:2], process.messages[-2:], strict=True):
-        assert (last.key, last.headers.get(STAMP)) == (first.key, first.headers.get(STAMP))
+        assert (last.key, last.headers.get(STAMP_HEADER)) == (first.key, first.headers.get(STAMP_HEADER))
         assert (last.headers.get(TRACKED) != first.headers.get(TRACKED)) == (FULL in answers)
 
 
@@ -158,8 +160,8 @@ async def test_messages_beyond_the_limit_of_memory_wait_until_they_are_due(limit
 
 @in_virtual_time
 async def test_the_work_of_a_drain_is_sent_and_removed(monkeypatch):
-    monkeypatch.setattr("streamfw.outbox.tracked._GROUP", 1)
-    monkeypatch.setattr("streamfw.outbox.acknowledging._GROUP", 1)
+    monkeypatch.setattr("streamfw.outbox.tracked._SEND_BATCH_SIZE", 1)
+    monkeypatch.setattr("streamfw.outbox.acknowledging._REMOVAL_BATCH_SIZE", 1)
     async with Process().running() as process:
         await process.publish("ak1 ak2")
     await process.publish("ak3")
@@ -414,7 +416,7 @@ async def test_a_stop_does_not_wait_for_a_broker_that_is_away():
 
 @in_virtual_time
 async def test_beyond_the_limit_of_removals_a_message_is_ended_by_its_copy(monkeypatch):
-    monkeypatch.setattr("streamfw.outbox.acknowledging._MOST", 1)
+    monkeypatch.setattr("streamfw.outbox.acknowledging._MAX_PENDING_REMOVALS", 1)
     async with Process().running() as process:
         await process.deliver("a")
         await process.deliver("b")

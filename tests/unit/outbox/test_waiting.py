@@ -9,13 +9,13 @@ from streamfw.broker import Connection, UnitOfWork
 from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.errors import BrokerClosed, BrokerRefused, Rejected, Unavailable
-from streamfw.message import STAMP, Placed, Unique
+from streamfw.message import STAMP_HEADER, Placed, Unique
 from streamfw.outbox import Outbox
-from streamfw.outbox.addresses import Addresses
-from streamfw.outbox.outbox import restored, row_of, slot_options, waits
+from streamfw.outbox.addresses import BrokerAddresses
+from streamfw.outbox.outbox import is_waiting_row, restore_message, row_of, slot_options
 from streamfw.outbox.ownership import Origin, digest
 from streamfw.outbox.unit import OutboxUnit
-from streamfw.outbox.waiting import Waiting, without_prefix
+from streamfw.outbox.waiting import WaitingMessages, without_prefix
 from streamfw.unit_of_work import CURRENT_UNIT
 from tests.virtual_time import in_virtual_time
 
@@ -37,11 +37,11 @@ class Shop:
         self.store = Mock(Database)
         self.store.relays().addresses.return_value = self.table
         origin = Origin("shop", target)
-        self.addresses = Addresses(COMMON, origin, aliases, lambda: self.store)
-        self.waiting = Waiting("db", "default", origin, self.addresses, False, "t".__eq__)
+        self.addresses = BrokerAddresses(COMMON, origin, aliases, lambda: self.store)
+        self.waiting = WaitingMessages("db", "default", origin, self.addresses, False, "t".__eq__)
 
     def address_of_key(self):
-        return self.addresses.of_key(self.store, lambda address: ("queue", address))
+        return self.addresses.address_for_key(self.store, lambda address: ("queue", address))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ async def test_an_app_with_one_address_only_reads_the_table_every_three_seconds(
     shop = Shop()
     for pause, reads in (0, 1), (2, 1), (2, 2):
         await asyncio.sleep(pause)
-        await shop.addresses.note(shop.store)
+        await shop.addresses.register(shop.store)
         await shop.address_of_key()
         assert [name for name, *_ in shop.table.method_calls] == ["used"] * reads
 
@@ -77,7 +77,7 @@ async def test_the_table_is_read_in_all_but_the_transaction_of_a_test():
     shop = Shop()
     CURRENT_UNIT.set(own := Mock(UnitOfWork))
     for through, reads in (None, 1), (shop.store, 2), (own, 3), (Mock(UnitOfWork), 3):
-        await shop.addresses.read(through, at_once=True)
+        await shop.addresses.refresh(through, force=True)
         assert shop.table.used.call_count == reads
 
 
@@ -85,7 +85,7 @@ async def test_a_list_of_servers_is_noted_until_that_is_committed():
     shop = Shop(AB)
     for used in [], [], [UsedAddress("shop", AB, False)], []:
         shop.table.used.return_value = used
-        await shop.addresses.note(shop.store)
+        await shop.addresses.register(shop.store)
     assert [call.args for call in shop.table.note.mock_calls] == [(COMMON, "shop", AB)] * 2
 
 
@@ -97,7 +97,7 @@ async def test_a_missing_right_warns_once_if_there_are_several_addresses(target,
     shop = Shop(target)
     getattr(shop.table, method).side_effect = BrokerRefused("no right")
     for _ in range(2):
-        await shop.addresses.note(shop.store)
+        await shop.addresses.register(shop.store)
         assert await shop.address_of_key() == target
     assert (shop.table.note.call_count, caplog.text.count("no right")) == (notes, warnings)
 
@@ -110,9 +110,9 @@ async def test_answers_name_the_messages_and_not_their_rows(how):
         for row, message in zip(rows, messages, strict=True):
             assert (row.delay, row.unique) == (5, Unique(prefix + "key", how, 9))
             assert without_prefix(row.message_id) == without_prefix(message.message_id) == message.message_id
-            sent = restored(row)
+            sent = restore_message(row)
             assert (sent.message_id, sent.delay, sent.unique) == (message.message_id, 0, Unique("key", how))
-            assert STAMP in sent.headers
+            assert STAMP_HEADER in sent.headers
         rows[1].unique.placed = Placed("replaced", prefix + "new")
         rows[1].unique.replaced = (prefix + "old",)
         return [Rejected("no"), None, Rejected("no")]
@@ -147,10 +147,12 @@ async def test_only_an_outage_of_the_store_is_an_answer():
 )
 async def test_a_change_tries_known_addresses_then_new_ones_then_the_name(by, answers):
     shop = Shop(aliases=[B])
-    await shop.addresses.read()
+    await shop.addresses.refresh()
     shop.table.used.return_value = [UsedAddress("web", AC, True)]
     change = AsyncMock(side_effect=answers)
-    assert await shop.waiting.change(change, "a", **{"message_id": None, "unique_key": None, by: "x"}) == any(answers)
+    assert await shop.waiting.change_row(change, "a", **{"message_id": None, "unique_key": None, by: "x"}) == any(
+        answers
+    )
     places = [*((COMMON, digest(f"{address} a") + ":x") for address in (A, B, AC)), ("a", "x")]
     assert [(call.args[0], call.kwargs[by]) for call in change.mock_calls] == places[: len(answers)]
 
@@ -161,9 +163,9 @@ def test_which_messages_wait():
     assert all(map(takes, [unique, outgoing("ak1", delay=1)]))
     assert not any(map(takes, [outgoing("ak1"), outgoing("tk1", delay=1)]))
     row = row_of(unique, "default", waiting=True)
-    assert waits(row)
-    assert not waits(row_of(outgoing("ak1", delay=1), "default"))
-    assert not waits(outgoing("ak1", headers=row.headers))
+    assert is_waiting_row(row)
+    assert not is_waiting_row(row_of(outgoing("ak1", delay=1), "default"))
+    assert not is_waiting_row(outgoing("ak1", headers=row.headers))
     with pytest.raises(Rejected, match="message ak1 to 'a'"):
         row_of(unique, "default")
 

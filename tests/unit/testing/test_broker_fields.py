@@ -9,7 +9,7 @@ import pytest
 from streamfw import App, Attempt, DeliveryField, Headers, Message, Retry, Shared, subscriber
 from streamfw.testing import SyncTestApp, TestApp
 from streamfw_kafka import Offset, Partition, Topic
-from streamfw_kafka.protocol.records import encoded
+from streamfw_kafka.protocol.records import encode_key_and_headers
 from streamfw_rabbit import Exchange, MemoryOffsets, MessageProperties, RabbitQueue, RoutingKey, Stream
 
 EVENTS = Exchange("events", "topic")
@@ -99,7 +99,7 @@ async def test_the_advice_for_a_binary_key_gives_kafka_the_same_bytes(value):
         with pytest.raises(ValueError, match="key=") as caught:
             await tb.publish("prices", 1, key=value)
         await tb.publish("prices", 1, key=_followed(caught.value, value))
-        assert encoded(tb.published("prices")[0].message)[0] == value
+        assert encode_key_and_headers(tb.published("prices")[0].message)[0] == value
 
 
 @pytest.mark.parametrize("value", [bytearray(b"\xff"), memoryview(b"\xff")], ids=type)

@@ -18,7 +18,7 @@ import pytest
 from streamfw import App, Attempt, Backoff, Batch, Limit, Publisher, Retry, subscriber
 from streamfw.errors import Unsupported
 from streamfw.testing import NotSettled, TestApp
-from streamfw.testing._clock import SLACK
+from streamfw.testing._clock import SLACK_SECONDS
 from tests.helpers import PATIENCE, eventually
 
 P = ParamSpec("P")
@@ -303,7 +303,7 @@ async def test_real_time_flows_between_advances() -> None:
         await tb.settle()
         tb.assert_acked(ship, times=1)
         passed = loop.time() - began
-        assert 0.05 - SLACK <= passed <= time.monotonic() - real + SLACK
+        assert 0.05 - SLACK_SECONDS <= passed <= time.monotonic() - real + SLACK_SECONDS
 
 
 @on_asyncio
@@ -396,7 +396,7 @@ async def test_the_loop_has_its_own_clock_back() -> None:
     real, began = time.monotonic(), loop.time()
     await asyncio.sleep(0.01)
     passed = loop.time() - began
-    assert 0.01 - SLACK <= passed <= time.monotonic() - real + SLACK
+    assert 0.01 - SLACK_SECONDS <= passed <= time.monotonic() - real + SLACK_SECONDS
     async with TestApp(App()) as tb:
         await tb.advance(1000)
     assert loop.time() >= before + 2000

@@ -1,1 +1,1 @@
-"""Makes the call of a handler from its parameters."""
+"""Generates the function that calls a handler with its arguments, and the wrappers around that function."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from streamfw.codec import KeyedDecoder, undecoded, without_bom
-from streamfw.engine.assembly.parameters.parameter_reader import BODY, ParameterReader
+from streamfw.engine.assembly.parameters.parameter_reader import BODY_VARIABLE, ParameterReader
 from streamfw.errors import ArgumentError
 from streamfw.message import Headers
 from streamfw.vocabulary.middleware import Call
@@ -19,64 +19,68 @@ from streamfw.vocabulary.middleware import Call
 from .body_decoding import BodyDecoding
 
 
-def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bool, answers: bool) -> Call:
-    """Generate the call. Its global variables are `reader.names`.
+def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bool, sends_replies: bool) -> Call:
+    """Generate and compile the function ``call(message)``. Its global variables are `reader.names`.
 
     - `by_keyword`: pass all arguments as keywords.
-    - `answers`: reply to the messages that ask for a reply. The global ``_answer`` must be set before the first call.
+    - `sends_replies`: reply to the messages that ask for a reply. The global ``_answer`` must be set before the first
+      call.
     """
     lines = ["def call(message):"]
     arguments = reader.arguments
-    if reader.batch:
-        values = "message.values"
+    if reader.is_batch:
+        values_code = "message.values"
         if body.decode is None and reader.place == "process":  # The values are the messages themselves.
-            values = f"[_plain(one) for one in {values}]"
-        arguments = {name: values if source == BODY else source for name, source in arguments.items()}
+            values_code = f"[_plain(one) for one in {values_code}]"
+        arguments = {name: values_code if code == BODY_VARIABLE else code for name, code in arguments.items()}
     elif body.in_child:
-        lines.append(f"    {BODY} = message.body")
+        lines.append(f"    {BODY_VARIABLE} = message.body")
     elif body.decode is not None:
         lines += _decoding_lines(reader, body.decode)
     if reader.headers:
         lines += _header_lines(reader)
     if reader.injected:
-        reader.define("_inject", reader.injected.compose())
-        filled = [f"{name}={source}" for name, source in arguments.items()]
-        running = f"_inject(message, _handler, dict({', '.join(filled)}))"
+        reader.define_global("_inject", reader.injected.compose())
+        argument_list = [f"{name}={code}" for name, code in arguments.items()]
+        call_code = f"_inject(message, _handler, dict({', '.join(argument_list)}))"
     else:
         # Keywords cost a fifth more than positions. Positions are safe, because every parameter gets an argument.
         keywords = arguments if by_keyword else reader.keyword_only
-        filled = [f"{name}={source}" if name in keywords else source for name, source in arguments.items()]
-        running = f"_handler({', '.join(filled)})"
-    if answers:
-        lines += ["    if message.may_ask:", f"        return _answer(message, {running})"]
-    lines.append(f"    return {running}")
-    text = "\n".join(lines) + "\n"
+        argument_list = [f"{name}={code}" if name in keywords else code for name, code in arguments.items()]
+        call_code = f"_handler({', '.join(argument_list)})"
+    if sends_replies:
+        lines += ["    if message.may_ask:", f"        return _answer(message, {call_code})"]
+    lines.append(f"    return {call_code}")
+    source_code = "\n".join(lines) + "\n"
     filename = f"<call of {reader.where}>"
-    linecache.cache[filename] = (len(text), None, text.splitlines(True), filename)  # Tracebacks then show the lines.
-    exec(compile(text, filename, "exec"), reader.names)
+    # Tracebacks then show the lines.
+    linecache.cache[filename] = (len(source_code), None, source_code.splitlines(True), filename)
+    exec(compile(source_code, filename, "exec"), reader.names)
     call: Call = reader.names["call"]
     return call
 
 
 def _decoding_lines(reader: ParameterReader, decode: Callable[[Any], Any]) -> list[str]:
-    reader.define("_decode", decode)
-    reader.define("_without_bom", without_bom)
-    reader.define("_undecoded", undecoded)
+    """Return the source lines that decode the body. After a failure, they try again without a byte order mark."""
+    reader.define_global("_decode", decode)
+    reader.define_global("_without_bom", without_bom)
+    reader.define_global("_undecoded", undecoded)
     key = ", message.key" if isinstance(decode, KeyedDecoder) else ""
     return [
         "    try:",
-        f"        {BODY} = _decode(message.body{key})",
+        f"        {BODY_VARIABLE} = _decode(message.body{key})",
         "    except Exception as first:",
         "        try:",
-        f"            {BODY} = _without_bom(first, _decode, message.body{key})",
+        f"            {BODY_VARIABLE} = _without_bom(first, _decode, message.body{key})",
         "        except Exception as error:",
         "            raise _undecoded(error, message.body) from error",
     ]
 
 
 def _header_lines(reader: ParameterReader) -> list[str]:
-    reader.define("_Headers", Headers)
-    reader.define("_argument", _argument_error)
+    """Return the source lines that read the headers that parameters take, each into its own variable."""
+    reader.define_global("_Headers", Headers)
+    reader.define_global("_argument", _argument_error)
     return [
         "    try:",
         "        _headers = message.raw_headers",

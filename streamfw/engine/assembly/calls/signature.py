@@ -1,7 +1,7 @@
 """Compiles a handler's signature into one call, at build, so that no message pays for reading it.
 
 `parameter_reader` decides where each argument comes from, and `provider_arguments` does the same for the providers of
-``Depends``. `body_decoding` chooses the decoder, and `call_source` generates the function.
+``Depends``. `choose_body_decoding` chooses the decoder, and `call_generator` generates the function.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from functools import partial
 from typing import Any
 
 from streamfw.codec import Codec
-from streamfw.codec.type_hints import parts_of, unmarked
+from streamfw.codec.type_hints import split_markers, union_members
 from streamfw.component import Component
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader
-from streamfw.engine.assembly.parameters.provider_arguments import Providers, read_providers
+from streamfw.engine.assembly.parameters.provider_arguments import CompiledProviders, read_providers
 from streamfw.engine.assembly.parameters.providers import dependency_in
 from streamfw.outcome import Outcome
-from streamfw.util.functions import Place, function_of
-from streamfw.util.signatures import hints_of, undefined_in
+from streamfw.util.functions import RunLocation, function_of
+from streamfw.util.signatures import hints_of, undefined_name_in
 
-from .body_decoding import DecoderOfSource, body_decoding
+from .body_decoding import SourceDecoderLookup, choose_body_decoding
 from .call_source import generate_call
 
-__all__ = ["compile_call", "returned"]
+__all__ = ["compile_call", "return_types"]
 
 
 def compile_call(
@@ -34,8 +34,8 @@ def compile_call(
     where: str,
     *,
     batch: bool = False,
-    place: Place = "loop",
-    decoder: DecoderOfSource = lambda annotation: None,
+    place: RunLocation = "loop",
+    decoder: SourceDecoderLookup = lambda annotation: None,
     components: Sequence[Component] = (),
     attempts: int | None = None,
     periodic: bool = False,
@@ -51,9 +51,9 @@ def compile_call(
     - `components`: those of the app. They may fill parameters.
     - `attempts`: the subscriber's limit of attempts. A `LastAttempt` parameter is True when a message has reached it.
     - `periodic`: the handler is periodic work, so a parameter with ``Depends`` is never taken for the body.
-    - `answers`: messages may ask for a reply, so a handler that returns nothing answers with null.
+    - `answers`: messages may ask for a reply, so a handler that returns nothing replies with null.
     """
-    read = partial(
+    new_reader = partial(
         ParameterReader,
         handler,
         where,
@@ -64,28 +64,28 @@ def compile_call(
         components=components,
         placeholders=placeholders,
     )
-    reader = read()
-    providers = Providers()
-    if reader.dependent or dependencies:
-        may_be_body = not periodic and reader.body is None and len(reader.dependent) == 1 and not dependencies
+    reader = new_reader()
+    providers = CompiledProviders()
+    if reader.depends_parameters or dependencies:
+        may_be_body = not periodic and reader.body is None and len(reader.depends_parameters) == 1 and not dependencies
         providers = read_providers(reader, dependencies)
-        if may_be_body and (plain_reader := _depends_as_body(read(), reader)) is not None:
-            body_decoding(plain_reader, codec, decoder)
+        if may_be_body and (plain_reader := _depends_as_body(new_reader(), reader)) is not None:
+            choose_body_decoding(plain_reader, codec, decoder)
             if not plain_reader.errors:
                 reader = plain_reader
-                providers = Providers()
+                providers = CompiledProviders()
     for mistake in providers.context_mistakes:
-        reader.error(mistake)
-    reader.refuse_further_bodies()
-    body = body_decoding(reader, codec, decoder)
+        reader.add_error(mistake)
+    reader.check_single_body()
+    body = choose_body_decoding(reader, codec, decoder)
     if reader.errors:
         raise ExceptionGroup(f"{where} cannot be called", reader.errors)
-    returns_value = any(part is not type(None) for part in returned(handler))
-    answers_null = answers and not batch and not returns_value
+    returns_value = any(part is not type(None) for part in return_types(handler))
+    replies_null = answers and not batch and not returns_value
     return Compiled(
-        call=generate_call(reader, body, by_keyword=providers.call is not None, answers=answers_null),
+        call=generate_call(reader, body, by_keyword=providers.call is not None, sends_replies=replies_null),
         names=reader.names,
-        body=body.kind,
+        body=body.body_type,
         decode=body.decode if batch else None,
         states=reader.states,
         publishers=reader.publishers,
@@ -104,34 +104,34 @@ def compile_call(
     )
 
 
-def _depends_as_body(reader: ParameterReader, tried: ParameterReader) -> ParameterReader | None:
+def _depends_as_body(reader: ParameterReader, provider_reader: ParameterReader) -> ParameterReader | None:
     """Decide whether the handler's only parameter with ``Depends`` takes the body instead of its provider's value.
 
     If so, give it the body in `reader` and return `reader`. Otherwise return None.
 
     Releases that did not know ``Depends`` passed the body to such a parameter, and their programs must keep working. So
     the parameter still takes the body if its provider cannot be called, does not read the message, or is just the
-    parameter's own class. `tried` is a second reader of the same handler, which has also read the provider's
+    parameter's own class. `provider_reader` is a second reader of the same handler, which has also read the provider's
     parameters.
     """
-    parameter, hint = reader.dependent[0]
-    is_own_class = dependency_in(hint, parameter.default).dependency in (None, unmarked(hint)[0])
-    reads_message = tried.body is not None or tried.takes_message
-    provider_fits = reads_message and not tried.errors and not is_own_class
+    parameter, hint = reader.depends_parameters[0]
+    is_own_class = dependency_in(hint, parameter.default).dependency in (None, split_markers(hint)[0])
+    reads_message = provider_reader.body is not None or provider_reader.takes_message
+    provider_fits = reads_message and not provider_reader.errors and not is_own_class
     if hint is inspect.Parameter.empty or provider_fits:
         return None
     reader.give_body_to(parameter.name, hint)
-    why = tried.errors[0] if tried.errors else "no other parameter of the handler takes the body"
-    reader.warn(f"parameter {parameter.name!r} takes the body, and its provider is not called: {why}")
+    reason = provider_reader.errors[0] if provider_reader.errors else "no other parameter of the handler takes the body"
+    reader.warn(f"parameter {parameter.name!r} takes the body, and its provider is not called: {reason}")
     return reader
 
 
-def returned(handler: Callable[..., Any]) -> tuple[Any, ...]:
+def return_types(handler: Callable[..., Any]) -> tuple[Any, ...]:
     """Return the types in a handler's return annotation, except outcomes. A missing annotation counts as `Any`."""
     try:
         returns = hints_of(function_of(handler)).get("return", Any)
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.
         return (Any,)
-    if undefined_in(returns, function_of(handler)):
+    if undefined_name_in(returns, function_of(handler)):
         return (Any,)
-    return tuple(part for part in parts_of(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))
+    return tuple(part for part in union_members(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))

@@ -1,4 +1,4 @@
-"""Functions around a compiled call, created at build."""
+"""Wrappers that the build puts around a handler's call, and the function that publishes a subscriber's dead letters."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from streamfw.broker import Connection, Delivery, Subscription
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.transmitting import send
 from streamfw.errors import Rejected, TooLarge
@@ -18,19 +18,22 @@ from streamfw.outcome.reading import is_value
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["dead_letter_of", "in_a_task", "publishing", "putting_aside"]
+__all__ = ["dead_letter_of", "dead_letter_publisher", "in_own_task", "with_result_publishing"]
 
 log = logging.getLogger("streamfw")
 
 
-def publishing(call: Call, publisher: Publisher[Any]) -> Call:
-    """Return `call` so that its value is published before the message is acknowledged."""
+def with_result_publishing(call: Call, publisher: Publisher[Any]) -> Call:
+    """Wrap `call` so that its result is published before the message is acknowledged.
+
+    The new message inherits the key of the handled one.
+    """
 
     async def call_and_publish(message: Any) -> Any:
         result = await call(message)
         if result is not None and is_value(result):
             try:
-                if message.key is not None and (path := publisher._bound()).routes.has_tables:
+                if message.key is not None and (path := publisher._bound_path()).routes.has_tables:
                     await publisher.publish(
                         result, key=path.preparer.inherited_key(publisher.name, result, message.key)
                     )
@@ -44,54 +47,57 @@ def publishing(call: Call, publisher: Publisher[Any]) -> Call:
     return call_and_publish
 
 
-def in_a_task(call: Call) -> Call:
-    """Return `call` in its own task, for libraries that bind a scope to the current task."""
+def in_own_task(call: Call) -> Call:
+    """Wrap `call` so that each message runs in its own task, for libraries that bind a scope to the current task."""
 
     async def call_in_a_task(message: Any) -> Any:
         async def run() -> Any:
             return await call(message)
 
-        if (slot := SLOT.get(None)) is not None:
-            slot.share_turn()
+        if (slot := CURRENT_WORKER.get(None)) is not None:
+            slot.share_call_number()
         return await asyncio.get_running_loop().create_task(run())
 
     return call_in_a_task
 
 
-def putting_aside(
+def dead_letter_publisher(
     subscription: Subscription, connection: Callable[[], Connection]
 ) -> Callable[[Delivery, DeadLetter], Awaitable[None]] | None:
-    """Return the function that publishes a dead letter, for brokers that do not move it themselves. None: dead letters
-    are discarded."""
+    """Return the function that publishes a dead letter, for brokers that do not move the message themselves.
+
+    Return None if the subscription discards its dead letters. If a dead letter's headers are too large for the broker,
+    the function leaves some out and logs a warning.
+    """
     target = subscription.dead_letter
     if target is None:
         return None
 
-    async def put_aside(delivery: Delivery, outcome: DeadLetter) -> None:
+    async def publish_dead_letter(delivery: Delivery, outcome: DeadLetter) -> None:
         letter = dead_letter_of(delivery, outcome, target, subscription.group)
-        whole = letter
+        complete_letter = letter
         while True:
             try:
                 await send(connection(), letter)
             except TooLarge as error:
-                lighter = lightened(letter, error.headers_over) if error.headers_over else None
-                if lighter is None:
+                smaller_letter = lightened(letter, error.headers_over) if error.headers_over else None
+                if smaller_letter is None:
                     raise
-                letter = lighter
+                letter = smaller_letter
                 continue
-            if letter is not whole:
+            if letter is not complete_letter:
                 text = "the dead letter of message %s in %r goes without headers that make it too large: %s"
                 log.warning(text, one_line(delivery.message_id), target, one_line(letter.headers[LEFT_OUT]))
             return
 
-    return put_aside
+    return publish_dead_letter
 
 
 def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: str) -> Outgoing:
     """Return the dead letter of a delivery: its body and headers, the error, and the origin."""
-    place = delivery.origin_headers()
+    origin_headers = delivery.origin_headers()
     if delivery.timed_id and target.startswith(ON_DEAD_LETTER):
-        place = {**place, ORIGIN_TIME: repr(delivery.timestamp)}
+        origin_headers = {**origin_headers, ORIGIN_TIME: repr(delivery.timestamp)}
     headers = dead_letter_headers(
         delivery.headers,
         outcome.reason,
@@ -99,7 +105,7 @@ def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: 
         delivery.name,
         group,
         delivery.attempt,
-        place,
+        origin_headers,
         outcome.details,
         target,
     )

@@ -1,1 +1,1 @@
-"""Finds mistakes in declarations, and words the remedies."""
+"""Finds mistakes in declarations, and describes how to correct them."""

@@ -1,4 +1,7 @@
-"""Reads the bindings of a source object, without importing its broker."""
+"""Reads the bindings of a RabbitMQ source object, for the build's checks and for AsyncAPI.
+
+The core must not import a back end, so it recognizes such an object by its attributes.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,9 @@ class _Binding(Protocol):
 
 
 def bindings_of(source: object) -> Sequence[_Binding]:
-    """Return the bindings of a queue or stream of RabbitMQ."""
+    """Return the bindings of a queue or stream of RabbitMQ. Other sources have none."""
     if not (hasattr(source, "exchange") and hasattr(source, "bind")):
         return ()
     queue = as_queue() if callable(as_queue := getattr(source, "queue", None)) else source
-    found: Sequence[_Binding] = getattr(queue, "bindings", tuple)()
-    return found
+    bindings: Sequence[_Binding] = getattr(queue, "bindings", tuple)()
+    return bindings

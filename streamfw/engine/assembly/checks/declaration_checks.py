@@ -1,4 +1,8 @@
-"""Checks the options of a declaration that do not depend on the broker: names, types and ranges."""
+"""Checks the options of a subscriber's declaration that do not depend on the broker: names, types and ranges.
+
+The private checks yield pairs of an option and its mistake. Values are annotated as `object`, because users can pass
+anything, and the type checker would otherwise take the checks for unreachable.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
-from streamfw.util.advice import FOR_TIME_ZONES, as_attempts, as_seconds, as_text
+from streamfw.util.advice import TIME_ZONE_REMEDIES, attempts_remedy, seconds_remedy, text_remedy
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
 from streamfw.util.signatures import signature_of
@@ -22,14 +26,14 @@ from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, Su
 
 __all__ = ["call_mistakes", "codec_mistake", "middleware_mistakes", "option_mistakes"]
 
-TEXTS = {"broker": False, "group": True, "dead_letter": True}
+TEXT_OPTIONS = {"broker": False, "group": True, "dead_letter": True}
 """Options that are text, and whether they may be None."""
-WHOLE = ("workers", "attempts", "prefetch", "held", "max_bytes", "jobs_per_process")
-FLAGS = ("task_per_message", "retries_hold_key")
+INTEGER_OPTIONS = ("workers", "attempts", "prefetch", "held", "max_bytes", "jobs_per_process")
+BOOLEAN_OPTIONS = ("task_per_message", "retries_hold_key")
 """Options that are True or False."""
 
 
-ELSEWHERE = {
+FOREIGN_OPTIONS = {
     "retries": "attempts", "max_retries": "attempts", "retry": "attempts backoff", "max_attempts": "attempts",
     "concurrency": "workers", "max_concurrency": "workers", "max_workers": "workers", "parallelism": "workers",
     "group_id": "group", "consumer_group": "group", "decoder": "codec", "serializer": "codec", "retry_delay": "backoff",
@@ -40,10 +44,11 @@ ELSEWHERE = {
     "retry_on_error": "attempts", "retry_backoff": "backoff", "default_retry_delay": "backoff",
     "max_records": "batch", "batch_timeout_ms": "batch", "parser": "codec", "no_reply": "replies_to",
 }  # fmt: skip
-"""Options under the names that other frameworks have for them."""
-NAMES = frozenset({"name", "queue", "topic", "subject", "channel", "exchange", "stream", "routing_key"})
-ACKNOWLEDGING = frozenset({"no_ack", "auto_ack", "auto_commit", "ack_policy", "acks_late"})
-WITHOUT_OPTION = {
+"""The names that other frameworks have for options, each with ours. A space separates two of ours."""
+# Options by which other frameworks name the queue or topic.
+FOREIGN_NAME_OPTIONS = frozenset({"name", "queue", "topic", "subject", "channel", "exchange", "stream", "routing_key"})
+FOREIGN_ACK_OPTIONS = frozenset({"no_ack", "auto_ack", "auto_commit", "ack_policy", "acks_late"})
+FOREIGN_OPTION_REMEDIES = {
     "bind": "for the facts of a delivery, the handler takes a parameter `message: Message`",
     "filter": 'give each type of message a case of Switch("a name", by=Header("type"), otherwise=Drop)',
     "auto_offset_reset": 'on Kafka, subscribe to Topic("a name", start="latest"); the default is "earliest"',
@@ -52,41 +57,54 @@ WITHOUT_OPTION = {
     "durable": 'each group is durable; to join a consumer of NATS, subscribe to NatsConsumer(.., durable="its name")',
     "description": "AsyncAPI shows the handler's docstring",
     "schedule": 'mark periodic work with @cron("0 3 * * *") or @every(minutes=5)',
-    **FOR_TIME_ZONES,
+    **TIME_ZONE_REMEDIES,
 }
 """Options of other frameworks that need no option here, each with its remedy."""
 
 
-def _proposal(option: str) -> str:
-    if option in ACKNOWLEDGING:
+def _unknown_option_advice(option: str) -> str:
+    """Return the end of the sentence that reports an unknown option: what to write instead, if that is known."""
+    if option in FOREIGN_ACK_OPTIONS:
         return "; a message is acknowledged when its handler returns, and retried if the handler raises: remove it"
-    if option in WITHOUT_OPTION:
-        return f"; {WITHOUT_OPTION[option]}"
-    if option in NAMES:
+    if option in FOREIGN_OPTION_REMEDIES:
+        return f"; {FOREIGN_OPTION_REMEDIES[option]}"
+    if option in FOREIGN_NAME_OPTIONS:
         return '; the name is the first argument: @subscriber("orders")'
-    if option in ELSEWHERE:
-        return f"; here it is called {' and '.join(map(repr, ELSEWHERE[option].split()))}"
+    if option in FOREIGN_OPTIONS:
+        return f"; here it is called {' and '.join(map(repr, FOREIGN_OPTIONS[option].split()))}"
     return near(option, SubscriberOptions.__annotations__)
 
 
 def option_mistakes(d: Declaration, transactional: bool | None = None) -> list[tuple[str, str]]:
     """Return pairs of an option and a mistake. `transactional` is the setting of that name."""
-    return [*_names(d), *_texts(d), *_numbers(d), *_kinds(d), *_transaction(d, transactional), *_together(d)]
+    return [
+        *_name_mistakes(d),
+        *_text_mistakes(d),
+        *_number_mistakes(d),
+        *_type_mistakes(d),
+        *_transaction_mistakes(d, transactional),
+        *_combination_mistakes(d),
+    ]
 
 
-def _names(d: Declaration) -> Iterator[tuple[str, str]]:
-    for name, value in d.unknown.items():
-        yield name, f"there is no such option{_proposal(name)}{as_attempts(name, value)}"
-    if not d.name:
-        advice = "; put one @subscriber per name above the function" if isinstance(d.source, list | tuple | set) else ""
-        yield "source", f"{d.source!r} is neither a name nor a source object with a name{advice}"
+def _name_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    """Check for unknown options, and for a source without a name."""
+    for name, value in declaration.unknown.items():
+        yield name, f"there is no such option{_unknown_option_advice(name)}{attempts_remedy(name, value)}"
+    if not declaration.name:
+        advice = (
+            "; put one @subscriber per name above the function"
+            if isinstance(declaration.source, list | tuple | set)
+            else ""
+        )
+        yield "source", f"{declaration.source!r} is neither a name nor a source object with a name{advice}"
 
 
-def _texts(d: Declaration) -> Iterator[tuple[str, str]]:
-    texts = TEXTS if isinstance(d.publishes, Publisher) else TEXTS | {"publishes": True}
-    for option, optional in texts.items():
-        value: object = getattr(d, option)
-        if value is None and optional:
+def _text_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    text_options = TEXT_OPTIONS if isinstance(declaration.publishes, Publisher) else TEXT_OPTIONS | {"publishes": True}
+    for option, may_be_none in text_options.items():
+        value: object = getattr(declaration, option)
+        if value is None and may_be_none:
             continue
         if not isinstance(value, str):
             yield option, f"{value!r} is not text{_advice_for_name(value)}"
@@ -95,111 +113,127 @@ def _texts(d: Declaration) -> Iterator[tuple[str, str]]:
 
 
 def _advice_for_name(value: object) -> str:
-    return as_text(value) if isinstance(value, PathLike) or hasattr(value, "get_secret_value") else ""
+    """Return how to make text of a path or a secret. There is no advice for other values."""
+    return text_remedy(value) if isinstance(value, PathLike) or hasattr(value, "get_secret_value") else ""
 
 
-def _numbers(d: Declaration) -> Iterator[tuple[str, str]]:
-    for option in WHOLE:
-        value: object = getattr(d, option)
+def _number_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    """Check the options that are integers, booleans or seconds."""
+    for option in INTEGER_OPTIONS:
+        value: object = getattr(declaration, option)
         if value is None and option in ("attempts", "prefetch", "jobs_per_process"):
             continue
         if not isinstance(value, int) or isinstance(value, bool):
             yield option, f"{value!r} is not a whole number"
         elif value < 1:
             yield option, f"{value} is below 1"
-    for option in FLAGS:
-        value = getattr(d, option)
+    for option in BOOLEAN_OPTIONS:
+        value = getattr(declaration, option)
         if not isinstance(value, bool):
             yield option, f"{value!r} is neither True nor False"
-    durations: object = d.durations
+    durations: object = declaration.durations
     if durations is not None and not isinstance(durations, bool):
         yield "durations", f"{durations!r} is neither True nor False"
-    for option, seconds in (("timeout", d.timeout), ("max_age", d.max_age)):
+    for option, seconds in (("timeout", declaration.timeout), ("max_age", declaration.max_age)):
         if seconds is not None and not _is_seconds(seconds):
-            yield option, f"{seconds!r} is not a number of seconds above zero{as_seconds(seconds)}"
+            yield option, f"{seconds!r} is not a number of seconds above zero{seconds_remedy(seconds)}"
 
 
 def _is_seconds(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and value > 0
 
 
-def _kinds(d: Declaration) -> Iterator[tuple[str, str]]:
-    ordered_by: object = d.ordered_by
+def _type_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    """Check the options that take an object of a certain class, or one of a few values."""
+    ordered_by: object = declaration.ordered_by
     if ordered_by is not None and ordered_by not in ("key", "partition"):
         yield "ordered_by", f'{ordered_by!r} is neither "key" nor "partition"'
-    backoff: object = d.backoff
+    backoff: object = declaration.backoff
     if not isinstance(backoff, Backoff):
         yield "backoff", f"{backoff!r} is not a Backoff(first=.., factor=.., max=..), in seconds"
-    batch: object = d.batch
+    batch: object = declaration.batch
     if batch is not None and not (isinstance(batch, Batch) and isinstance(batch.size, int)):
         yield "batch", f"{batch!r} is not a Batch(size, wait)"
-    commit: object = d.commit
+    commit: object = declaration.commit
     if commit is not None and not isinstance(commit, SharedCommit):
         yield "commit", f"{commit!r} is not a SharedCommit(count, within=seconds)"
-    limits: object = d.limit
+    limits: object = declaration.limit
     if not (limits is None or isinstance(limits, Limit)) and not (
         isinstance(limits, Sequence) and limits and all(isinstance(limit, Limit) for limit in limits)
     ):
         yield "limit", f"{limits!r} is neither a Limit(count, per=seconds) nor a list of them"
-    if d.codec is not None and (mistake := codec_mistake(d.codec)) is not None:
+    if declaration.codec is not None and (mistake := codec_mistake(declaration.codec)) is not None:
         yield "codec", mistake
-    for mistake in middleware_mistakes(d.middleware):
+    for mistake in middleware_mistakes(declaration.middleware):
         yield "middleware", mistake
-    run_in: object = d.run_in
+    run_in: object = declaration.run_in
     if run_in is not None and run_in not in ("thread", "process"):
         yield "run_in", f'{run_in!r} is neither "thread" nor "process"'
-    if d.expired not in (Drop, DeadLetter):
-        yield "expired", f"{d.expired!r} is neither the class Drop nor the class DeadLetter"
-    on_dead_letter: object = d.on_dead_letter
+    if declaration.expired not in (Drop, DeadLetter):
+        yield "expired", f"{declaration.expired!r} is neither the class Drop nor the class DeadLetter"
+    on_dead_letter: object = declaration.on_dead_letter
     if on_dead_letter is not None and (not callable(on_dead_letter) or isinstance(on_dead_letter, type)):
         yield "on_dead_letter", f"{on_dead_letter!r} is not a function: give the handler itself, without calling it"
-    patterns: object = d.replies_to
+    patterns: object = declaration.replies_to
     if patterns is not None and (
-        not isinstance(patterns, Sequence) or isinstance(patterns, str) or not all(isinstance(p, str) for p in patterns)
+        not isinstance(patterns, Sequence)
+        or isinstance(patterns, str)
+        or not all(isinstance(pattern, str) for pattern in patterns)
     ):
         yield "replies_to", f"{patterns!r} is not a list of patterns"
-    for mistake in _rule_mistakes(d.on_error):
+    for mistake in _rule_mistakes(declaration.on_error):
         yield "on_error", mistake
 
 
-def _transaction(d: Declaration, setting: bool | None) -> Iterator[tuple[str, str]]:
-    value: object = d.transactional if setting is None else setting
+def _transaction_mistakes(declaration: Declaration, setting: bool | None) -> Iterator[tuple[str, str]]:
+    value: object = declaration.transactional if setting is None else setting
     if not isinstance(value, bool | str) or value == "":
         yield "transactional", f"{value!r} is neither True nor False"
-    if d.commit is not None and requested_database(d, setting) is None:
+    if declaration.commit is not None and requested_database(declaration, setting) is None:
         yield "commit", "there is no transaction to share: add transactional=True, or the name of a broker on Postgres"
 
 
-def _together(d: Declaration) -> Iterator[tuple[str, str]]:
-    if d.batch is not None and d.publishes is not None:
+def _combination_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    """Check for options that contradict each other."""
+    if declaration.batch is not None and declaration.publishes is not None:
         yield "publishes", "a batch handler returns outcomes, so there is no value to publish"
-    limits = limits_of(d.limit) if isinstance(d.limit, Limit | Sequence) else ()  # `_kinds` reports anything else
-    if d.batch is not None and any(limit.by is not None for limit in limits if isinstance(limit, Limit)):
+    # `_type_mistakes` reports anything else.
+    limits = limits_of(declaration.limit) if isinstance(declaration.limit, Limit | Sequence) else ()
+    if declaration.batch is not None and any(limit.by is not None for limit in limits if isinstance(limit, Limit)):
         yield "limit", "by='key' does not go with batch=, because a batch has messages of several keys"
-    if d.commit is not None and d.batch is not None:
+    if declaration.commit is not None and declaration.batch is not None:
         yield "commit", "a batch already has one transaction: remove commit= or batch="
-    if d.commit is not None and d.limit is not None:
+    if declaration.commit is not None and declaration.limit is not None:
         yield "commit", "a shared transaction would keep its locks while it waits for limit=: remove one of the two"
-    if d.retries_hold_key is False and d.ordered_by != "key":
+    if declaration.retries_hold_key is False and declaration.ordered_by != "key":
         yield "retries_hold_key", 'False goes with ordered_by="key"; without an order, a retry delays no other message'
-    if isinstance(d.batch, Batch) and isinstance(d.prefetch, int) and d.prefetch < d.batch.size:
-        yield "prefetch", f"{d.prefetch} never fills a batch of {d.batch.size}"
-    if d.expired is DeadLetter and d.dead_letter is None:
+    if (
+        isinstance(declaration.batch, Batch)
+        and isinstance(declaration.prefetch, int)
+        and declaration.prefetch < declaration.batch.size
+    ):
+        yield "prefetch", f"{declaration.prefetch} never fills a batch of {declaration.batch.size}"
+    if declaration.expired is DeadLetter and declaration.dead_letter is None:
         yield "expired", "dead_letter=None discards dead letters: remove one of the two"
-    if d.on_dead_letter is not None and isinstance(d.source, QueueTable) and not d.source.copies:
+    if (
+        declaration.on_dead_letter is not None
+        and isinstance(declaration.source, QueueTable)
+        and not declaration.source.copies
+    ):
         yield "on_dead_letter", "dead rows stay in this table: remove its dead=, status_dead= and on_dead="
-    if d.dead_letter is not None and d.dead_letter == d.name:
-        yield "dead_letter", f"{d.name!r} is what it subscribes to: dead letters would come back for ever"
+    if declaration.dead_letter is not None and declaration.dead_letter == declaration.name:
+        yield "dead_letter", f"{declaration.name!r} is what it subscribes to: dead letters would come back for ever"
 
 
 def _rule_mistakes(rules: object) -> Iterator[str]:
+    """Yield the mistakes in ``on_error=``, which maps types of exceptions to outcomes or to functions."""
     if not isinstance(rules, Mapping):
         yield f"{rules!r} is not a mapping of exceptions to outcomes"
         return
-    for kind, rule in rules.items():
-        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-            advice = "; give each type a rule of its own" if isinstance(kind, tuple) else ""
-            yield f"{kind!r} is not a type of exception{advice}"
+    for error_type, rule in rules.items():
+        if not (isinstance(error_type, type) and issubclass(error_type, BaseException)):
+            advice = "; give each type a rule of its own" if isinstance(error_type, tuple) else ""
+            yield f"{error_type!r} is not a type of exception{advice}"
         if isinstance(rule, type) and not issubclass(rule, Outcome):
             yield f"{rule!r} is no outcome (Ack, Retry, Drop, DeadLetter)"
         elif not (callable(rule) or isinstance(rule, Outcome)):
@@ -223,7 +257,7 @@ def middleware_mistakes(middleware: object, *, check_calls: bool = True) -> Iter
             yield f"{layer!r} is not a function"
         elif isinstance(layer, type) and not hasattr(layer, "__await__"):
             yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
-        elif not _takes_two(layer):
+        elif not _accepts_two_arguments(layer):
             yield f"{getattr(layer, '__qualname__', layer)} does not take (message, call_next)"
         elif check_calls:
             yield from call_mistakes(layer)
@@ -246,7 +280,7 @@ def _takes_call_next_first(layer: Any) -> bool:
         return False
 
 
-def _takes_two(layer: Any) -> bool:
+def _accepts_two_arguments(layer: Any) -> bool:
     try:
         signature_of(layer).bind(None, None)
     except TypeError:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from streamfw.codec.pydantic_bodies import classes_for_msgspec, is_mark
+from streamfw.codec.pydantic_bodies import classes_for_msgspec, is_pydantic_constraint
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.util.signatures import signature_of
 
@@ -20,26 +20,33 @@ def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> I
     """Yield a warning for each such parameter of a handler, and for each such field of its body."""
     for name, parameter in signature_of(handler).parameters.items():
         if name in compiled.arguments and _is_constraint(parameter.default):
-            mark = "msgspec.Meta" if isinstance(parameter.default, msgspec.Meta) else "Field"
-            yield _warning(f"parameter {name!r}", name, mark)
-    for kind in classes_for_msgspec(compiled.body):
-        for name, default in _defaults(kind).items():
+            marker = "msgspec.Meta" if isinstance(parameter.default, msgspec.Meta) else "Field"
+            yield _warning(f"parameter {name!r}", name, marker)
+    for cls in classes_for_msgspec(compiled.body):
+        for name, default in _field_defaults(cls).items():
             if _is_constraint(default):
-                yield _warning(f"field {name!r} of {kind.__name__}", name, "msgspec.Meta")
+                yield _warning(f"field {name!r} of {cls.__name__}", name, "msgspec.Meta")
 
 
-def _defaults(kind: type) -> dict[str, object]:
-    if issubclass(kind, msgspec.Struct):  # The defaults belong to the last fields.
-        return dict(zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False))
-    if dataclasses.is_dataclass(kind):
-        return {field.name: field.default for field in dataclasses.fields(kind)}
+def _field_defaults(cls: type) -> dict[str, object]:
+    if issubclass(cls, msgspec.Struct):  # The defaults belong to the last fields.
+        return dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
+    if dataclasses.is_dataclass(cls):
+        return {field.name: field.default for field in dataclasses.fields(cls)}
     return {}
 
 
 def _is_constraint(default: object) -> bool:
-    """A ``Field`` with only a description has no metadata."""
-    return isinstance(default, msgspec.Meta) or (is_mark(default) and bool(getattr(default, "metadata", None)))
+    """Return whether a default value is a constraint.
+
+    A ``Field`` with only a description has no metadata, and is none.
+    """
+    return isinstance(default, msgspec.Meta) or (
+        is_pydantic_constraint(default) and bool(getattr(default, "metadata", None))
+    )
 
 
-def _warning(what: str, name: str, mark: str) -> str:
-    return f"{what}: a constraint in a default value is not checked: write {name}: Annotated[<its type>, {mark}(..)]"
+def _warning(subject: str, name: str, marker: str) -> str:
+    return (
+        f"{subject}: a constraint in a default value is not checked: write {name}: Annotated[<its type>, {marker}(..)]"
+    )

@@ -13,7 +13,7 @@ from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from streamfw.engine.assembly.calls.signature import returned
+from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.outcome import DeadLetter, Drop, Reject, Retry
 from streamfw.util.bytecode import drops_results, may_return_a_value, span_of
 from streamfw.util.functions import function_of
@@ -21,12 +21,12 @@ from streamfw.util.functions import function_of
 _NOT_ACK = (Retry, Drop, DeadLetter, Reject)
 
 
-class _Use(NamedTuple):
-    """An outcome in a function's code. `then` is the name of the instruction that takes the outcome."""
+class _OutcomeUse(NamedTuple):
+    """An outcome in a function's code. `next_opname` is the name of the instruction that takes the outcome."""
 
     outcome: str
     line: int
-    then: str
+    next_opname: str
 
 
 def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]:
@@ -34,12 +34,12 @@ def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]
 
     `publishes`: the subscriber publishes what the handler returns.
     """
-    *decorators, function = _functions_of(handler)
+    *decorators, function = _wrapper_chain(handler)
     if not isinstance(function, FunctionType):
         return
-    uses = list(_uses(function))
+    uses = list(_outcome_uses(function))
     for use in uses:
-        if use.then == "POP_TOP":
+        if use.next_opname == "POP_TOP":  # the value is thrown away
             yield (
                 f"{use.outcome} in line {use.line} is neither raised nor returned, so it has no effect and the message "
                 "is acknowledged: write `raise` before it"
@@ -55,46 +55,46 @@ def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]
             )
 
 
-def _functions_of(handler: Callable[..., Any]) -> list[object]:
+def _wrapper_chain(handler: Callable[..., Any]) -> list[object]:
     """Return the wrappers around `handler` that `functools.wraps` shows, and last the handler's own function."""
     wrappers: list[object] = []
     innermost = inspect.unwrap(function_of(handler), stop=wrappers.append)
-    return [getattr(one, "__func__", one) for one in (*wrappers, innermost)]
+    return [getattr(function, "__func__", function) for function in (*wrappers, innermost)]
 
 
 def _is_annotated_with_a_result(function: FunctionType) -> bool:
-    return any(part not in (Any, type(None)) for part in returned(function))
+    return any(part not in (Any, type(None)) for part in return_types(function))
 
 
-def _uses(function: FunctionType) -> Iterator[_Use]:
+def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     """Yield each place where `function` names or calls an outcome other than `Ack`."""
-    if not any(_is_outcome(value) or _is_ours(value) for value in _globals_named_by(function)):
+    if not any(_is_non_ack_outcome(value) or _is_streamfw_module(value) for value in _globals_named_by(function)):
         return  # Most handlers name no outcome, and reading their instructions would slow the build down.
-    steps = list(dis.get_instructions(function))
+    instructions = list(dis.get_instructions(function))
     outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
-    for step, following in pairwise(steps):
-        value = function.__globals__.get(step.argval) if step.opname == "LOAD_GLOBAL" else None
+    for instruction, following in pairwise(instructions):
+        value = function.__globals__.get(instruction.argval) if instruction.opname == "LOAD_GLOBAL" else None
         if following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            if not _is_ours(value):
+            if not _is_streamfw_module(value):
                 continue  # An attribute of an outcome's class, such as a class method, is no outcome.
-            value = next((kind for kind in _NOT_ACK if kind.__name__ == following.argval), None)
-        if isinstance(value, type) and _is_outcome(value):
-            outcomes[span_of(step)[0]] = value.__name__
-    for step, following in pairwise(steps):
-        start = span_of(step)[0]
-        if start in outcomes and step.opname.startswith(("CALL", "LOAD_GLOBAL")):
-            yield _Use(outcomes[start], start[0], following.opname)
+            value = next((cls for cls in _NOT_ACK if cls.__name__ == following.argval), None)
+        if isinstance(value, type) and _is_non_ack_outcome(value):
+            outcomes[span_of(instruction)[0]] = value.__name__
+    for instruction, following in pairwise(instructions):
+        start = span_of(instruction)[0]
+        if start in outcomes and instruction.opname.startswith(("CALL", "LOAD_GLOBAL")):
+            yield _OutcomeUse(outcomes[start], start[0], following.opname)
 
 
 def _globals_named_by(function: FunctionType) -> list[object]:
     return [function.__globals__.get(name) for name in function.__code__.co_names]
 
 
-def _is_outcome(value: object) -> bool:
+def _is_non_ack_outcome(value: object) -> bool:
     # `isinstance` would ask the value for its class, which makes a lazy object load.
-    return issubclass(type(value), type) and any(kind in _NOT_ACK for kind in getattr(value, "__mro__", ()))
+    return issubclass(type(value), type) and any(cls in _NOT_ACK for cls in getattr(value, "__mro__", ()))
 
 
-def _is_ours(value: object) -> bool:
+def _is_streamfw_module(value: object) -> bool:
     """Return whether `value` is the module `streamfw`."""
     return type(value) is ModuleType and value.__name__ == "streamfw"

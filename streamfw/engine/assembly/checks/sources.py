@@ -1,4 +1,7 @@
-"""Explains sources that are not what they seem: a wildcard that counts literally, or a class of another library."""
+"""Warns of sources that are not what they seem, and adds the remedy to a broker's refusal of one.
+
+There are two cases: a name with a wildcard that the broker takes literally, and a source object of another library.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,15 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .bindings import bindings_of
 
-_PLACEHOLDER: Final = re.compile(r"\{[A-Za-z_]\w*\}")  # of FastStream; a regular expression has digits there
-_BOUND: Final = "{amqp}.RabbitQueue(.., exchange={amqp}.Exchange(..))"
-_OURS: Final = {  # by the name of the other library's class; a scheme in braces stands for its broker's package
+# FastStream's ``{name}``. The braces of a regular expression hold digits, so they do not match.
+_PLACEHOLDER: Final = re.compile(r"\{[A-Za-z_]\w*\}")
+_BOUND_QUEUE: Final = "{amqp}.RabbitQueue(.., exchange={amqp}.Exchange(..))"
+# streamfw's class, by the name of the other library's class. A scheme in braces stands for its broker's package.
+_EQUIVALENTS: Final = {
     "RabbitQueue": "{amqp}.RabbitQueue",
     "Queue": "{amqp}.RabbitQueue on RabbitMQ, or {postgres}.Queue on Postgres",
-    "RabbitExchange": _BOUND,
-    "Exchange": _BOUND,
+    "RabbitExchange": _BOUND_QUEUE,
+    "Exchange": _BOUND_QUEUE,
     "Stream": "{amqp}.Stream",
     "Topic": "{kafka}.Topic",
     "NewTopic": "{kafka}.Topic",
@@ -30,18 +35,22 @@ _OURS: Final = {  # by the name of the other library's class; a scheme in braces
 }
 
 
-def wildcard_warnings(d: Declaration, broker: Broker) -> Iterator[str]:
+def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
     """Yield a warning if the name has a wildcard that `broker` ignores. A program may mean such a name literally.
 
     A `Routed` source gets its messages by its own rules, whatever its name is.
     """
-    if _has_wildcard(d, broker) and not isinstance(d.source, Routed):
+    if _has_wildcard(declaration, broker) and not isinstance(declaration.source, Routed):
         yield (
-            f"{d.where} ({location_of(d.handler)}): the name is literal and no pattern, so it only gets messages that "
-            f"are published to exactly {d.name!r}: {_remedy(broker)}"
+            f"{declaration.where} ({location_of(declaration.handler)}): the name is literal and no pattern, so it only "
+            "gets messages that "
+            f"are published to exactly {declaration.name!r}: {_wildcard_remedy(broker)}"
         )
-    for rule, remedy in _literal_rules(d.source):
-        yield f"{d.where} ({location_of(d.handler)}): a wildcard in {rule!r} only matches itself here: write {remedy}"
+    for rule, remedy in _literal_rules(declaration.source):
+        yield (
+            f"{declaration.where} ({location_of(declaration.handler)}): a wildcard in {rule!r} only "
+            f"matches itself here: write {remedy}"
+        )
 
 
 def _literal_rules(source: object) -> Iterator[tuple[str, str]]:
@@ -53,52 +62,57 @@ def _literal_rules(source: object) -> Iterator[tuple[str, str]]:
         yield pattern, f"'{_PLACEHOLDER.sub('[^.]+', pattern)}'"
 
     subject = getattr(source, "subject", None)
-    if isinstance(subject, str) and (meant := _translated(subject, rest=">")) != subject:
-        yield subject, repr(meant)
+    if isinstance(subject, str) and (intended := _with_server_wildcards(subject, multi_word=">")) != subject:
+        yield subject, repr(intended)
 
     for binding in bindings_of(source):
-        meant = _translated(binding.key, rest="#")
-        if binding.exchange.type == "topic" and meant != binding.key:
-            yield binding.key, repr(meant)
-        elif binding.exchange.type == "direct" and {"*", "#"}.intersection(meant.split(".")):
-            yield binding.key, f'{meant!r} on an exchange of type "topic"'
+        intended = _with_server_wildcards(binding.key, multi_word="#")
+        if binding.exchange.type == "topic" and intended != binding.key:
+            yield binding.key, repr(intended)
+        elif binding.exchange.type == "direct" and {"*", "#"}.intersection(intended.split(".")):
+            yield binding.key, f'{intended!r} on an exchange of type "topic"'
 
 
-def _translated(rule: str, rest: str) -> str:
-    """Return a rule with ``*`` for one word, and `rest` for several."""
-    wildcards = {"+": "*", "#": rest, ">": rest}
+def _with_server_wildcards(rule: str, multi_word: str) -> str:
+    """Return a rule with its wildcards as the server spells them: ``*`` for one word, and `multi_word` for several."""
+    wildcards = {"+": "*", "#": multi_word, ">": multi_word}
     return ".".join("*" if _PLACEHOLDER.search(word) else wildcards.get(word, word) for word in rule.split("."))
 
 
-def with_wildcard_advice(d: Declaration, broker: Broker, mistakes: Iterable[str]) -> list[str]:
+def with_wildcard_advice(declaration: Declaration, broker: Broker, mistakes: Iterable[str]) -> list[str]:
     """Return a broker's `mistakes`. If it refuses a name with a wildcard, the first such mistake gets the remedy."""
-    found = list(mistakes)
-    for place, mistake in enumerate(found):
-        if repr(d.name) in mistake and _has_wildcard(d, broker):
-            found[place] = f"{mistake}; the name is literal and no pattern: {_remedy(broker)}"
+    with_advice = list(mistakes)
+    for index, mistake in enumerate(with_advice):
+        if repr(declaration.name) in mistake and _has_wildcard(declaration, broker):
+            with_advice[index] = f"{mistake}; the name is literal and no pattern: {_wildcard_remedy(broker)}"
             break
-    return found
+    return with_advice
 
 
-def _has_wildcard(d: Declaration, broker: Broker) -> bool:
-    return broker.literal_names and d.schedule is None and d.template is None and looks_like_pattern(d.name)
+def _has_wildcard(declaration: Declaration, broker: Broker) -> bool:
+    return (
+        broker.literal_names
+        and declaration.schedule is None
+        and declaration.template is None
+        and looks_like_pattern(declaration.name)
+    )
 
 
-def _remedy(broker: Broker) -> str:
+def _wildcard_remedy(broker: Broker) -> str:
     pattern = f", or subscribe to {broker.pattern_example}" if broker.pattern_example else ""
     return f"put one @subscriber(..) above the handler for each name{pattern}"
 
 
 def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:
     """Return a broker's `mistakes`. Its refusal of a foreign class gets that class's package, and the remedy."""
-    kind = type(source)
-    package = kind.__module__.partition(".")[0]
-    if any(base.__module__.startswith("streamfw") for base in kind.__mro__):
+    cls = type(source)
+    package = cls.__module__.partition(".")[0]
+    if any(base.__module__.startswith("streamfw") for base in cls.__mro__):
         return list(mistakes)
     remedy = "give its name as text"
-    if kind.__name__ in _OURS:
-        packages = {scheme: point.module for scheme, point in schemes().items()}
+    if cls.__name__ in _EQUIVALENTS:
+        packages = {scheme: entry_point.module for scheme, entry_point in schemes().items()}
         with suppress(KeyError):  # that broker is not installed
-            remedy = f"use {_OURS[kind.__name__].format_map(packages)}"
-    advice = f"; this {kind.__name__} is the class of {package}, not of streamfw: {remedy}"
+            remedy = f"use {_EQUIVALENTS[cls.__name__].format_map(packages)}"
+    advice = f"; this {cls.__name__} is the class of {package}, not of streamfw: {remedy}"
     return [mistake + advice if " is not a source of " in mistake else mistake for mistake in mistakes]

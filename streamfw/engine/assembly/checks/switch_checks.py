@@ -1,4 +1,7 @@
-"""The rules for the options of a `Switch`. Each of its cases is also checked like any handler."""
+"""Checks the options of a `Switch`, a subscriber with one handler (*case*) per message type.
+
+Each case is also checked like any other handler, elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +19,36 @@ from streamfw.vocabulary.parameters import Header
 from .declaration_checks import option_mistakes
 
 
-def check_switch(d: Declaration, switch: Cases, is_transactional: bool, findings: Findings) -> None:
+def check_switch(declaration: Declaration, switch: Cases, is_transactional: bool, findings: Findings) -> None:
     """Report the mistakes of a switch at its own line, and those of each case at the line of its handler."""
-    findings.wrong_subscriber(d, *_switch_mistakes(d, switch, is_transactional))
-    inherited = option_mistakes(d)
-    for case, declared in zip(switch.cases, d.per_handler(), strict=True):
-        own = [f"{option}: {text}" for option, text in option_mistakes(declared) if (option, text) not in inherited]
-        findings.wrong_subscriber(declared, *_case_mistakes(case, switch), *own)
+    findings.add_for_subscriber(declaration, *_switch_mistakes(declaration, switch, is_transactional))
+    inherited_mistakes = option_mistakes(declaration)
+    for case, case_declaration in zip(switch.cases, declaration.per_handler(), strict=True):
+        own_mistakes = [
+            f"{option}: {text}"
+            for option, text in option_mistakes(case_declaration)
+            if (option, text) not in inherited_mistakes
+        ]
+        findings.add_for_subscriber(case_declaration, *_case_mistakes(case, switch), *own_mistakes)
         if isinstance(case.value, str) and looks_like_pattern(case.value):
             findings.warn(
-                f"{declared.where} ({location_of(case.handler)}): a case is no pattern, so {case.value!r} only "
+                f"{case_declaration.where} ({location_of(case.handler)}): a case is no pattern, so {case.value!r} only "
                 'matches itself, and the other types go to otherwise=: list them, as in .case("paid", "refunded"), '
                 "or give by= a function that returns their common part"
             )
 
 
-def _switch_mistakes(d: Declaration, switch: Cases, is_transactional: bool) -> Iterator[str]:
-    if not _can_choose(switch.by):
+def _switch_mistakes(declaration: Declaration, switch: Cases, is_transactional: bool) -> Iterator[str]:
+    """Yield the mistakes that concern the switch as a whole."""
+    if not _is_valid_chooser(switch.by):
         yield f'by: {switch.by!r} is not a Header("type"), the name of a field, or a plain `def` that takes a Message'
     if not (callable(switch.otherwise) or is_outcome(switch.otherwise)):
         yield f"otherwise: {switch.otherwise!r} is neither a handler nor an outcome (Drop, DeadLetter, Retry, Ack)"
     if all(case.name == OTHERWISE for case in switch.cases):
         yield 'the switch has no cases: mark handlers with .case("a type"), and import them before the app is built'
-    if d.batch is not None:
+    if declaration.batch is not None:
         yield "batch: a switch chooses a case for each message: remove batch=, or use commit= to share a transaction"
-    if isinstance(d.source, Schedule):
+    if isinstance(declaration.source, Schedule):
         yield "periodic work has no types of events: mark one function with @cron or @every"
 
     blocking = [case for case in switch.cases if not is_async(case.handler)]
@@ -51,7 +59,8 @@ def _switch_mistakes(d: Declaration, switch: Cases, is_transactional: bool) -> I
         )
 
 
-def _can_choose(by: object) -> bool:
+def _is_valid_chooser(by: object) -> bool:
+    """Return whether ``by=`` is a header, the name of a field, or a plain function that takes one argument."""
     if isinstance(by, Header | str):
         return by != ""
     if not callable(by) or isinstance(by, type) or is_async(by):
@@ -66,6 +75,7 @@ def _can_choose(by: object) -> bool:
 
 
 def _case_mistakes(case: Case, switch: Cases) -> Iterator[str]:
+    """Yield the mistakes in the type and the options of one case."""
     first = next(other for other in switch.cases if other.name == case.name or other.value == case.value)
     if case.name == OTHERWISE and case.handler is not switch.otherwise:
         yield "this name is reserved: for all other types, write Switch(.., otherwise=the handler)"

@@ -1,4 +1,7 @@
-"""Finds the fields that a pydantic model writes under a name that it does not read."""
+"""Finds the fields that a pydantic model writes under a name that it does not read.
+
+Their values are lost in transit.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +24,18 @@ def unread_fields(body: object) -> Iterator[str]:
         by_alias = config.get("validate_by_alias") is not False
         by_name = bool(config.get("populate_by_name") or config.get("validate_by_name") or not by_alias)
         for name, field in fields_of(model).items():
-            written = field.serialization_alias or name
-            read = _aliases_of(field) if by_alias else []
-            if by_name or not read:
-                read.append([name])
-            if [written] in read or field.exclude or field.init is False:
+            written_name = field.serialization_alias or name
+            read_paths = _aliases_of(field) if by_alias else []
+            if by_name or not read_paths:
+                read_paths.append([name])
+            if [written_name] in read_paths or field.exclude or field.init is False:
                 continue
             result = "the message becomes a dead letter" if field.is_required() else "the default arrives instead"
-            remedy = f"write alias={written!r}, or add {written!r} to validation_alias=AliasChoices(..)"
-            if written == name:
+            remedy = f"write alias={written_name!r}, or add {written_name!r} to validation_alias=AliasChoices(..)"
+            if written_name == name:
                 remedy = "set populate_by_name=True, or write alias= instead of validation_alias="
             yield (
-                f"{model.__name__} publishes its field {name!r} as {written!r}, but does not read that name, so "
+                f"{model.__name__} publishes its field {name!r} as {written_name!r}, but does not read that name, so "
                 f"{result}: {remedy}"
             )
 

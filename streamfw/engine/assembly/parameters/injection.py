@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeAlias
 
 from streamfw.component import Component, fills_parameters
-from streamfw.vocabulary.dropped_outcomes import is_ours, watched_fill
+from streamfw.vocabulary.dropped_outcomes import fill_with_drop_check, is_builtin_layer
 
 __all__ = ["Injected"]
 
@@ -22,41 +22,43 @@ class Injected:
     """The parameters of one handler that components fill."""
 
     def __init__(self, components: Sequence[Component]) -> None:
-        self._found: list[tuple[Component, dict[str, object]]] = [
+        # Each component that can fill parameters, with what its `claim` has returned, by parameter.
+        self._claims: list[tuple[Component, dict[str, object]]] = [
             (component, {}) for component in components if fills_parameters(component)
         ]
 
     def __bool__(self) -> bool:
-        return any(claimed for _, claimed in self._found)
+        return any(claimed for _, claimed in self._claims)
 
     def components(self) -> list[Component]:
-        """Return those that fill a parameter of this handler."""
-        return [component for component, claimed in self._found if claimed]
+        """Return the components that fill a parameter of this handler."""
+        return [component for component, claimed in self._claims if claimed]
 
     def take(self, parameter: inspect.Parameter, hint: Any) -> bool:
-        """Return whether a component fills this parameter. Raises its `LookupError`."""
-        for component, claimed in self._found:
-            found = component.claim(parameter, hint)
-            if found is not None:
-                claimed[parameter.name] = found
+        """Offer a parameter to the components, and return whether one of them fills it. Raises their `LookupError`."""
+        for component, claimed in self._claims:
+            claim = component.claim(parameter, hint)
+            if claim is not None:
+                claimed[parameter.name] = claim
                 return True
         return False
 
     def compose(self) -> Call:
         """Return a function that calls a handler with its other arguments and with what components fill in."""
-        call: Call = _call
-        for component, claimed in self._found:
+        call: Call = _call_handler
+        for component, claimed in self._claims:
             if claimed:
-                call = _within(component, tuple(claimed), tuple(claimed.values()), call)
+                call = _wrap_in_fill(component, tuple(claimed), tuple(claimed.values()), call)
         return call
 
 
-def _call(message: Any, handler: Handler, arguments: dict[str, Any]) -> Awaitable[Any]:
+def _call_handler(message: Any, handler: Handler, arguments: dict[str, Any]) -> Awaitable[Any]:
     return handler(**arguments)
 
 
-def _within(component: Component, names: tuple[str, ...], claimed: tuple[object, ...], inner: Call) -> Call:
-    fill = component.fill if is_ours(component.fill) else watched_fill(component.fill)
+def _wrap_in_fill(component: Component, names: tuple[str, ...], claimed: tuple[object, ...], inner: Call) -> Call:
+    """Wrap `inner` in the component's `fill`, which supplies the values of the parameters `names`."""
+    fill = component.fill if is_builtin_layer(component.fill) else fill_with_drop_check(component.fill)
 
     def call(message: Any, handler: Handler, arguments: dict[str, Any]) -> Awaitable[Any]:
         def with_values(values: Sequence[object]) -> Awaitable[Any]:

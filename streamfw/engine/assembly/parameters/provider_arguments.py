@@ -1,4 +1,8 @@
-"""Fills the parameters of providers like those of a handler, and translates the markers of FastAPI and FastStream."""
+"""Fills the parameters of a handler's providers, the functions in ``Depends(..)``, like those of the handler itself.
+
+Each such parameter becomes a further argument of the generated call, in the handler's `ParameterReader`. Providers may
+have been written for FastAPI or FastStream, so the markers of those two are translated.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +17,21 @@ from inspect import Parameter
 from typing import Annotated, Any, NamedTuple
 
 from streamfw.brokerkit.private.others import FAST_DEPENDS
-from streamfw.codec.type_hints import unmarked, without_none
+from streamfw.codec.type_hints import split_markers, without_none
 from streamfw.errors import ArgumentError
 from streamfw.vocabulary.parameters import Header
 
-from .faststream_markers import faststream_mistake, reads_context
-from .parameter_reader import ALL_MESSAGES, BODY, ParameterReader
-from .providers import Fresh, Provider, dependency_in, marker_in
+from .faststream_markers import context_name_of, faststream_mistake
+from .parameter_reader import ALL_MESSAGES_ADVICE, BODY_VARIABLE, ParameterReader
+from .providers import DefaultFactory, Provider, dependency_in, marker_in
 from .unit_types import class_of, session_base
-from .whole_messages import element_of, is_messages, mentions_message, takes_batch
+from .whole_messages import element_of, is_batch_hint, is_message_list, mentions_message
 
-_OF_HTTP = ("starlette.", "fastapi.")
-_OF_QUERIES = (str, int, float, bool)
+_HTTP_MODULES = ("starlette.", "fastapi.")
+_QUERY_TYPES = (str, int, float, bool)  # The types that FastAPI reads from a query string, and not from the body.
 
 
-class Providers(NamedTuple):
+class CompiledProviders(NamedTuple):
     """The providers of one handler. `call` runs them and then the handler, and is None if there are none.
 
     `context_mistakes` are the errors for uses of FastStream's ``Context(..)``. They apply only if the providers are
@@ -38,16 +42,18 @@ class Providers(NamedTuple):
     context_mistakes: Sequence[str] = ()
 
 
-class _Argument(str):
-    """The name of the call's argument for a provider's parameter. Its `repr`, which errors show, is what the user has
-    written."""
+class _ArgumentName(str):
+    """The unique name of the generated call's argument for a provider's parameter.
+
+    `written` is the parameter's name in the user's code. The `repr`, which errors show, uses that name.
+    """
 
     __slots__ = ("_provider", "written")
     _provider: str
     written: str
 
     @classmethod
-    def of(cls, provider: Provider, parameter: str, number: int) -> _Argument:
+    def of(cls, provider: Provider, parameter: str, number: int) -> _ArgumentName:
         name = cls(re.sub(r"\W", "_", f"{provider.name.rpartition('.')[2]}_{parameter}_{number}"))
         name.written = parameter
         name._provider = provider.name
@@ -57,71 +63,76 @@ class _Argument(str):
         return f"{self.written!r} of provider {self._provider}"
 
 
-def read_providers(reader: ParameterReader, dependencies: object) -> Providers:
+def read_providers(reader: ParameterReader, dependencies: object) -> CompiledProviders:
     """Add the arguments that the providers need to `reader`, and report the providers' mistakes to `reader` too.
 
     `dependencies` is the subscriber's option: providers whose values no parameter takes.
     """
     if reader.place == "process":
-        return _refused(reader, "Depends: providers stay in the app's own process; let the handler call them itself")
+        return _refuse_providers(
+            reader, "Depends: providers stay in the app's own process; let the handler call them itself"
+        )
     if not isinstance(dependencies, list | tuple):
-        return _refused(reader, "dependencies: a list is needed: write dependencies=[Depends(..)]")
+        return _refuse_providers(reader, "dependencies: a list is needed: write dependencies=[Depends(..)]")
     if FAST_DEPENDS.problem:
-        return _refused(reader, FAST_DEPENDS.problem)
+        return _refuse_providers(reader, FAST_DEPENDS.problem)
     try:
-        from .provided import provided
+        from .provided import with_providers
     except ImportError as error:
-        return _refused(reader, f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
-    needs = _needs(reader, dependencies)
-    context_mistakes = list(_context_mistakes("", needs))
-    for provider in (one for need in needs.values() for one in need.walk()):
-        context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.needs)
-        _fill_all(reader, provider)
+        return _refuse_providers(reader, f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
+    providers = _direct_providers(reader, dependencies)
+    context_mistakes = list(_context_mistakes("", providers))
+    for provider in (nested for direct in providers.values() for nested in direct.walk()):
+        context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.dependencies)
+        _fill_provider(reader, provider)
     call = None
     try:
-        call = None if reader.errors else provided(reader.handler, needs)
+        call = None if reader.errors else with_providers(reader.handler, providers)
     except Exception as error:  # Pydantic raises several kinds of errors for a type that it cannot validate.
-        reader.error(f"the value of a provider cannot be validated, so write Depends(.., cast=False): {error}")
-    return Providers(call, context_mistakes)
+        reader.add_error(f"the value of a provider cannot be validated, so write Depends(.., cast=False): {error}")
+    return CompiledProviders(call, context_mistakes)
 
 
-def _refused(reader: ParameterReader, mistake: str) -> Providers:
-    reader.error(mistake)
-    return Providers()
+def _refuse_providers(reader: ParameterReader, mistake: str) -> CompiledProviders:
+    """Report `mistake`, and return the result for a handler without providers."""
+    reader.add_error(mistake)
+    return CompiledProviders()
 
 
-def _needs(reader: ParameterReader, dependencies: Sequence[object]) -> dict[str, Provider]:
+def _direct_providers(reader: ParameterReader, dependencies: Sequence[object]) -> dict[str, Provider]:
     """Return the handler's own providers by parameter.
 
     A provider in `dependencies` has no parameter, so its key is its index in that list, as text.
     """
-    needs: dict[str, Provider] = {}
-    uses = [(str(place), one, one) for place, one in enumerate(dependencies)]
-    for name, hint, default in uses + [(one.name, hint, one.default) for one, hint in reader.dependent]:
+    providers: dict[str, Provider] = {}
+    uses = [(str(index), dependency, dependency) for index, dependency in enumerate(dependencies)]
+    for name, hint, default in uses + [
+        (parameter.name, hint, parameter.default) for parameter, hint in reader.depends_parameters
+    ]:
         try:
             if (marker := dependency_in(hint, default)) is None:
                 raise TypeError(f"{default!r} is no Depends(..)")
-            needs[name] = Provider(marker, Parameter.empty if hint is marker else hint)
+            providers[name] = Provider(marker, Parameter.empty if hint is marker else hint)
         except Exception as error:  # Evaluating an annotation may raise anything.
-            reader.error(f"{'dependencies' if name.isdigit() else f'parameter {name!r}'}: {error}")
-    return needs
+            reader.add_error(f"{'dependencies' if name.isdigit() else f'parameter {name!r}'}: {error}")
+    return providers
 
 
-def _context_mistakes(owner: str, needs: Mapping[str, Provider]) -> Iterator[str]:
+def _context_mistakes(owner: str, providers: Mapping[str, Provider]) -> Iterator[str]:
     """Yield an error for each ``Context(..)`` of FastStream's FastAPI integration, which only FastStream can fill."""
-    for name, provider in needs.items():
-        if reads_context(provider.call) is not None:
+    for name, provider in providers.items():
+        if context_name_of(provider.call) is not None:
             yield f"{owner}{faststream_mistake(name, provider.marker)}"
 
 
-def _fill_all(reader: ParameterReader, provider: Provider) -> None:
+def _fill_provider(reader: ParameterReader, provider: Provider) -> None:
     """Add the arguments of one provider, and warn if it opens a session beside the message's transaction."""
     units_before = len(reader.units)
-    for parameter, hint in provider.asks:
-        _fill(reader, provider, parameter, hint)
+    for parameter, hint in provider.parameters:
+        _fill_parameter(reader, provider, parameter, hint)
     takes_transaction = len(reader.units) > units_before
-    takes_session = any(session_base(class_of(one.kind)) for one in provider.needs.values())
-    opens_session = session_base(class_of(provider.kind)) and not takes_transaction and not takes_session
+    takes_session = any(session_base(class_of(dependency.value_type)) for dependency in provider.dependencies.values())
+    opens_session = session_base(class_of(provider.value_type)) and not takes_transaction and not takes_session
     if reader.transactional and opens_session and not reader.joins_sessions:
         reader.warn(
             f"the session of provider {provider.name} is outside of the message's transaction, so a retry writes "
@@ -129,130 +140,153 @@ def _fill_all(reader: ParameterReader, provider: Provider) -> None:
         )
 
 
-def _fill(reader: ParameterReader, provider: Provider, parameter: Parameter, hint: Any) -> None:
+def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Parameter, hint: Any) -> None:
     """Add the argument for one parameter of a provider to the call. If a message has no value, pass the default."""
-    name = _Argument.of(provider, parameter.name, len(reader.arguments))
+    name = _ArgumentName.of(provider, parameter.name, len(reader.arguments))
     provider.values[parameter.name] = name
-    kind = unmarked(hint)[0]
-    field = marker_in(hint, parameter.default, "fastapi.Param", "fastapi.Body", "faststream.Context")
-    default = _default_of(parameter, field, reader.handler)
-    hint = _as_our_header(parameter.name, kind, field) or hint
+    value_type = split_markers(hint)[0]
+    foreign_marker = marker_in(hint, parameter.default, "fastapi.Param", "fastapi.Body", "faststream.Context")
+    default = _default_of(parameter, foreign_marker, reader.handler)
+    hint = _with_header_marker(parameter.name, value_type, foreign_marker) or hint
 
     errors_before = len(reader.errors)
-    _fill_as_for_handler(reader, Parameter(name, Parameter.KEYWORD_ONLY, default=default), kind, hint)
+    _fill_as_for_handler(reader, Parameter(name, Parameter.KEYWORD_ONLY, default=default), value_type, hint)
     if name in reader.arguments or len(reader.errors) > errors_before:
         return
 
-    if _may_be_of_body(kind, field):
-        _from_body(reader, provider, parameter.replace(default=default), kind, name)
+    if _may_come_from_body(value_type, foreign_marker):
+        _fill_from_body(reader, provider, parameter.replace(default=default), value_type, name)
     if name in reader.arguments:
         return
 
     if default is not Parameter.empty:
-        reader.fill(name, reader.define(f"_default_{name}", default))
-        if (advice := _instead_of_default(reader, parameter, hint)) is not None:
+        reader.set_argument(name, reader.define_global(f"_default_{name}", default))
+        if (advice := _unfilled_advice(reader, parameter, hint)) is not None:
             reader.warn(f"parameter {name!r} always gets its default: {advice}")
     elif mistake := reader.foreign_mistake(parameter.name, hint, parameter.default):
-        reader.error(f"provider {provider.name}: {mistake}")
+        reader.add_error(f"provider {provider.name}: {mistake}")
     else:
-        reader.error(
-            f"provider {provider.name} takes {parameter.name}: {getattr(kind, '__name__', kind)}, which a message "
+        reader.add_error(
+            f"provider {provider.name} takes {parameter.name}: {getattr(value_type, '__name__', value_type)}, which a "
+            "message "
             "cannot give. A provider can take the body by its type, and what a handler can (Message, "
             "list[Message], Header, State, ..): give the parameter a default, or use another provider"
         )
 
 
-def _default_of(parameter: Parameter, field: Any, handler: Callable[..., object]) -> object:
-    """Return the default of a parameter. `field` is its marker of FastAPI or FastStream, or None."""
-    if field is None:
+def _default_of(parameter: Parameter, marker: Any, handler: Callable[..., object]) -> object:
+    """Return the default of a parameter. `marker` is its marker of FastAPI or FastStream, or None."""
+    if marker is None:
         return parameter.default
-    if getattr(field, "prefix", None) == "" and (field.name or parameter.name) == "logger":  # FastStream's Logger
+    if getattr(marker, "prefix", None) == "" and (marker.name or parameter.name) == "logger":  # FastStream's Logger
         return logging.getLogger(handler.__module__)
 
-    is_of_fastapi = hasattr(field, "is_required")  # which gives each call its own copy
-    has_own_default = parameter.default is not field and parameter.default is not Parameter.empty
+    is_fastapi = hasattr(marker, "is_required")  # FastAPI gives each call its own copy of a default.
+    has_own_default = parameter.default is not marker and parameter.default is not Parameter.empty
     if has_own_default:
-        return Fresh(partial(deepcopy, parameter.default)) if is_of_fastapi else parameter.default
-    if is_of_fastapi:
-        return Parameter.empty if field.is_required() else Fresh(partial(field.get_default, call_default_factory=True))
-    return Parameter.empty if field.required else field.default
+        return DefaultFactory(partial(deepcopy, parameter.default)) if is_fastapi else parameter.default
+    if is_fastapi:
+        return (
+            Parameter.empty
+            if marker.is_required()
+            else DefaultFactory(partial(marker.get_default, call_default_factory=True))
+        )
+    return Parameter.empty if marker.required else marker.default
 
 
-def _as_our_header(parameter: str, kind: Any, field: Any) -> object:
+def _with_header_marker(parameter: str, value_type: Any, marker: Any) -> object:
     """Return an annotation with `Header` in place of FastAPI's or FastStream's marker of a header. Otherwise None."""
-    if kind is Parameter.empty:
-        kind = str
-    if type(field).__name__ == "Header":
-        header = parameter.replace("_", "-") if field.convert_underscores else parameter
-        alias = field.validation_alias if isinstance(field.validation_alias, str) else field.alias
-        return Annotated[(kind, Header(alias or header), *field.metadata)]
-    if getattr(field, "prefix", None) == "message.headers.":
-        return Annotated[kind, Header(field.name or parameter)]
+    if value_type is Parameter.empty:
+        value_type = str
+    if type(marker).__name__ == "Header":
+        header = parameter.replace("_", "-") if marker.convert_underscores else parameter
+        alias = marker.validation_alias if isinstance(marker.validation_alias, str) else marker.alias
+        return Annotated[(value_type, Header(alias or header), *marker.metadata)]
+    if getattr(marker, "prefix", None) == "message.headers.":
+        return Annotated[value_type, Header(marker.name or parameter)]
     return None
 
 
-def _fill_as_for_handler(reader: ParameterReader, argument: Parameter, kind: object, hint: object) -> None:
-    if is_messages(kind):
-        reader.fill_messages(argument.name)
-    elif reader.batch and takes_batch(kind):
+def _fill_as_for_handler(reader: ParameterReader, argument: Parameter, value_type: object, hint: object) -> None:
+    """Fill a provider's parameter with what a handler could take too: the messages, the batch, or a marked value."""
+    if is_message_list(value_type):
+        reader.pass_messages(argument.name)
+    elif reader.is_batch and is_batch_hint(value_type):
         reader.takes_message = True
-        reader.fill(argument.name, "message")
+        reader.set_argument(argument.name, "message")
     else:
         reader.read_marked(argument, hint)
 
 
-def _may_be_of_body(kind: object, field: object) -> bool:
-    """Return False for an object of HTTP, for the message, and for a parameter that a marker leads elsewhere."""
-    found = class_of(kind)
-    if found is not None and any(base.__module__.startswith(_OF_HTTP) for base in found.__mro__):
+def _may_come_from_body(value_type: object, marker: object) -> bool:
+    """Return False for an HTTP object, for the message, and for a parameter whose marker names another origin."""
+    cls = class_of(value_type)
+    if cls is not None and any(base.__module__.startswith(_HTTP_MODULES) for base in cls.__mro__):
         return False
-    return not mentions_message(kind) and (field is None or type(field).__name__ == "Body")
+    return not mentions_message(value_type) and (marker is None or type(marker).__name__ == "Body")
 
 
-def _instead_of_default(reader: ParameterReader, parameter: Parameter, hint: Any) -> str | None:
+def _unfilled_advice(reader: ParameterReader, parameter: Parameter, hint: Any) -> str | None:
     """Return advice if a parameter that nothing fills seems to ask for the message or its body. Otherwise None."""
-    kind = without_none(unmarked(hint)[0])
-    if mentions_message(kind) and isinstance(kind, str):
+    value_type = without_none(split_markers(hint)[0])
+    if mentions_message(value_type) and isinstance(value_type, str):
         return "its annotation cannot be evaluated, so import Message outside of `if TYPE_CHECKING:`"
-    if mentions_message(kind):
-        return ALL_MESSAGES
-    body = None if reader.body is None else without_none(unmarked(reader.body[1])[0])
-    if body is not None and reader.batch and kind == element_of(body) and class_of(kind) not in _OF_QUERIES:
+    if mentions_message(value_type):
+        return ALL_MESSAGES_ADVICE
+    body = None if reader.body is None else without_none(split_markers(reader.body[1])[0])
+    if (
+        body is not None
+        and reader.is_batch
+        and value_type == element_of(body)
+        and class_of(value_type) not in _QUERY_TYPES
+    ):
         return "this handler takes a batch, so write list[..] around the type of the body"
-    if body is not None and element_of(kind) == body and class_of(body) not in _OF_QUERIES:
+    if body is not None and element_of(value_type) == body and class_of(body) not in _QUERY_TYPES:
         return "this handler takes one message, so take its body without list[..]"
-    return faststream_mistake(parameter.name, kind)
+    return faststream_mistake(parameter.name, value_type)
 
 
-def _from_body(reader: ParameterReader, provider: Provider, parameter: Parameter, kind: Any, name: str) -> None:
+def _fill_from_body(
+    reader: ParameterReader, provider: Provider, parameter: Parameter, value_type: Any, name: str
+) -> None:
     """Pass the body, or one of its fields, to a provider's parameter if the provider's own framework would do so.
 
     FastAPI passes the body to a parameter whose type cannot come from a query string. FastStream also passes the body's
     fields, by their names.
     """
-    simple = class_of(kind) in _OF_QUERIES
-    required = parameter.default is Parameter.empty
-    if reader.body is None and required and kind is not Parameter.empty and not (simple and provider.of_fastapi):
-        reader.decode_body_as(parameter.name, kind)
+    is_query_type = class_of(value_type) in _QUERY_TYPES
+    is_required = parameter.default is Parameter.empty
+    if (
+        reader.body is None
+        and is_required
+        and value_type is not Parameter.empty
+        and not (is_query_type and provider.is_fastapi)
+    ):
+        reader.decode_body_as(parameter.name, value_type)
     if reader.body is None:
         return
-    body = unmarked(reader.body[1])[0]
-    if not provider.of_fastapi and parameter.name != reader.body[0] and _has_field(body, parameter.name, simple):
-        getter = reader.define(f"_field_{name}", lambda value: _field(value, parameter))
-        reader.fill(name, f"{getter}({BODY})")
-    elif (without_none(kind) == without_none(body) and not simple) or (
-        parameter.name == reader.body[0] and kind in (body, Any, Parameter.empty)
+    body = split_markers(reader.body[1])[0]
+    if not provider.is_fastapi and parameter.name != reader.body[0] and _has_field(body, parameter.name, is_query_type):
+        getter = reader.define_global(f"_field_{name}", lambda value: _read_field(value, parameter))
+        reader.set_argument(name, f"{getter}({BODY_VARIABLE})")
+    elif (without_none(value_type) == without_none(body) and not is_query_type) or (
+        parameter.name == reader.body[0] and value_type in (body, Any, Parameter.empty)
     ):
-        reader.fill(name, BODY)
+        reader.set_argument(name, BODY_VARIABLE)
 
 
-def _has_field(body: Any, name: str, simple: bool) -> bool:
+def _has_field(body: Any, name: str, is_query_type: bool) -> bool:
+    """Return whether the body's type has this field. A `dict` counts if the parameter has a simple type."""
     with suppress(Exception):  # Evaluating an annotation may raise anything.
-        return name in typing.get_type_hints(body) or (simple and class_of(body) is dict)
-    return simple and class_of(body) is dict
+        return name in typing.get_type_hints(body) or (is_query_type and class_of(body) is dict)
+    return is_query_type and class_of(body) is dict
 
 
-def _field(body: object, parameter: Parameter) -> object:
+def _read_field(body: object, parameter: Parameter) -> object:
+    """Return the body's field for a provider's parameter, or the default.
+
+    Raises `ArgumentError` if there is neither.
+    """
     name = parameter.name
     default = parameter.default
     value = body.get(name, default) if isinstance(body, Mapping) else getattr(body, name, default)

@@ -1,4 +1,7 @@
-"""Recognises sessions of SQLAlchemy in annotations, without importing it."""
+"""Recognises the annotations that ask for a handler's transaction, also called its unit of work.
+
+They are sessions of SQLAlchemy, which is not imported for this, and types with the marker `UnitConnection`.
+"""
 
 from __future__ import annotations
 
@@ -18,63 +21,78 @@ from .providers import Provider, dependency_in
 
 def class_of(hint: object) -> type | None:
     """Return the class in ``T``, ``T[..]`` or ``T | None``. None for other annotations."""
-    kind = _required(hint)
-    kind = get_origin(kind) or kind
-    return kind if isinstance(kind, type) and kind not in (types.UnionType, Annotated) else None
+    cls = _without_optional(hint)
+    cls = get_origin(cls) or cls
+    return cls if isinstance(cls, type) and cls not in (types.UnionType, Annotated) else None
 
 
-def _required(hint: object) -> object:
+def _without_optional(hint: object) -> object:
+    """Return ``T`` for ``T | None``, and any other annotation unchanged."""
     parts = set(get_args(hint)) - {type(None)} if get_origin(hint) in (typing.Union, types.UnionType) else set()
     return parts.pop() if len(parts) == 1 else hint
 
 
-def session_base(kind: type | None) -> str | None:
+def session_base(cls: type | None) -> str | None:
     """Return ``AsyncSession`` or ``Session`` for those classes and their subclasses."""
-    names = (base.__name__ for base in (kind or object).__mro__ if base.__module__.startswith("sqlalchemy."))
+    names = (base.__name__ for base in (cls or object).__mro__ if base.__module__.startswith("sqlalchemy."))
     return next((name for name in names if name in ("AsyncSession", "Session")), None)
 
 
 def session_in(hint: object) -> type | None:
-    """Return the class of the session that an annotation asks the transaction for. One with another marker, such as
-    `State`, has another origin."""
-    hint = _required(hint)
+    """Return the class of the session that an annotation asks the transaction for, or None.
+
+    A session with another marker, such as `State`, does not come from the transaction.
+    """
+    hint = _without_optional(hint)
     if get_origin(hint) is Annotated:
         hint, *markers = get_args(hint)
-        if not any(map(_marks_unit, markers)):
+        if not any(map(_is_unit_marker, markers)):
             return None
-    return kind if session_base(kind := class_of(hint)) else None
+    return cls if session_base(cls := class_of(hint)) else None
 
 
-def sessions_of(d: Declaration) -> list[type]:
-    """Return the classes of the sessions that a handler and its providers take. The cases of a switch share a
-    transaction, so each of them gets the classes of all."""
-    return [kind for one in d.per_handler() for hint in _asked_by(one) if (kind := session_in(hint))]
+def sessions_of(declaration: Declaration) -> list[type]:
+    """Return the classes of the sessions that a handler and its providers take.
+
+    The cases of a switch share a transaction, so each of them gets the classes of all.
+    """
+    return [
+        cls for handler in declaration.per_handler() for hint in _parameter_hints(handler) if (cls := session_in(hint))
+    ]
 
 
-def needs_transaction(d: Declaration) -> bool:
+def needs_transaction(declaration: Declaration) -> bool:
     """Return whether a handler has a required parameter that only a transaction can fill."""
-    with suppress(Exception):  # reported with the parameters
-        hints = hints_of(function_of(d.handler))
-        for name, parameter in signature_of(d.handler).parameters.items():
+    with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
+        hints = hints_of(function_of(declaration.handler))
+        for name, parameter in signature_of(declaration.handler).parameters.items():
             hint = hints.get(name)
-            is_required = parameter.default is parameter.empty and _required(hint) is hint
-            if is_required and (session_in(hint) or any(map(_marks_unit, get_args(hint)))):
+            is_required = parameter.default is parameter.empty and _without_optional(hint) is hint
+            if is_required and (session_in(hint) or any(map(_is_unit_marker, get_args(hint)))):
                 return True
     return False
 
 
-def _marks_unit(marker: object) -> bool:
+def _is_unit_marker(marker: object) -> bool:
     return marker is UnitConnection or isinstance(marker, UnitConnection)
 
 
-def _asked_by(d: Declaration) -> list[object]:
-    given = ("return", *(d.handler.keywords if isinstance(d.handler, partial) else ()))
-    asked: list[object] = []
-    with suppress(Exception):  # reported with the parameters
-        hints = hints_of(function_of(d.handler))
-        asked += [hint for name, hint in hints.items() if name not in given]
-        uses = [(hints.get(name), one.default) for name, one in signature_of(d.handler).parameters.items()]
-        for hint, default in (*uses, *((one, one) for one in d.dependencies or ())):
+def _parameter_hints(declaration: Declaration) -> list[object]:
+    """Return the annotations of the parameters of a handler and of its providers."""
+    skipped = ("return", *(declaration.handler.keywords if isinstance(declaration.handler, partial) else ()))
+    all_hints: list[object] = []
+    with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
+        hints = hints_of(function_of(declaration.handler))
+        all_hints += [hint for name, hint in hints.items() if name not in skipped]
+        uses = [
+            (hints.get(name), parameter.default)
+            for name, parameter in signature_of(declaration.handler).parameters.items()
+        ]
+        for hint, default in (*uses, *((dependency, dependency) for dependency in declaration.dependencies or ())):
             if not session_in(hint) and (marker := dependency_in(hint, default)) is not None:
-                asked += [wanted for one in Provider(marker, hint).walk() for _, wanted in one.asks]
-    return asked
+                all_hints += [
+                    provider_hint
+                    for provider in Provider(marker, hint).walk()
+                    for _, provider_hint in provider.parameters
+                ]
+    return all_hints

@@ -6,29 +6,29 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, get_args, get_origin
 
-from streamfw.codec.type_hints import parts_of, unmarked, without_none
+from streamfw.codec.type_hints import split_markers, union_members, without_none
 from streamfw.message import Message, MessageBatch
 
 
 def element_of(hint: Any) -> Any:
     """Return the type of the elements if a list fits the annotation, and otherwise None."""
-    kind = without_none(unmarked(hint)[0])
-    if get_origin(kind) not in (list, Sequence, Collection, Iterable):
+    list_type = without_none(split_markers(hint)[0])
+    if get_origin(list_type) not in (list, Sequence, Collection, Iterable):
         return None
-    return next(iter(get_args(kind)), None)
+    return next(iter(get_args(list_type)), None)
 
 
-def is_message(hint: Any) -> bool:
+def is_message_hint(hint: Any) -> bool:
     """Return whether the annotation is `Message`, or a union of it with None or `MessageBatch`."""
-    return _others(hint) in ([Message], [Message, MessageBatch], [MessageBatch, Message])
+    return _union_members(hint) in ([Message], [Message, MessageBatch], [MessageBatch, Message])
 
 
-def takes_batch(hint: Any) -> bool:
+def is_batch_hint(hint: Any) -> bool:
     """Return whether the annotation is `MessageBatch`, or a union of it with None or `Message`."""
-    return MessageBatch in _others(hint) and (is_message(hint) or len(_others(hint)) == 1)
+    return MessageBatch in _union_members(hint) and (is_message_hint(hint) or len(_union_members(hint)) == 1)
 
 
-def is_messages(hint: Any) -> bool:
+def is_message_list(hint: Any) -> bool:
     """Return whether the annotation is a list of `Message`, also in a union with None."""
     return element_of(hint) is Message
 
@@ -37,8 +37,9 @@ def mentions_message(hint: Any) -> bool:
     """Return whether `Message` or `MessageBatch` occurs in an annotation, even in one that is still text."""
     if isinstance(hint, str):
         return re.search(r"\bMessage(Batch)?\b", hint) is not None
-    return hint is Message or hint is MessageBatch or any(map(mentions_message, get_args(unmarked(hint)[0])))
+    return hint is Message or hint is MessageBatch or any(map(mentions_message, get_args(split_markers(hint)[0])))
 
 
-def _others(hint: Any) -> list[Any]:
-    return [part for part in parts_of(unmarked(hint)[0]) if part is not type(None)]
+def _union_members(hint: Any) -> list[Any]:
+    """Return the members of a union, except None. Any other annotation is its own only member."""
+    return [part for part in union_members(split_markers(hint)[0]) if part is not type(None)]

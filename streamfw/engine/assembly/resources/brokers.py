@@ -12,40 +12,47 @@ from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
-from streamfw.util.advice import as_url
+from streamfw.util.advice import url_remedy
 from streamfw.util.conversions import url_text
 from streamfw.util.django_setup import has_django_application
 
-__all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "warning_once"]
+__all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "with_first_use_warning"]
 
 logger = logging.getLogger("streamfw")
 
 
-def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: list[StreamError]) -> dict[str, Broker]:
-    """Return the brokers by name. Mistakes are added to `errors`. `given`: URLs or brokers from the arguments, which
-    override the settings."""
+def make_brokers(
+    settings: Settings, from_arguments: Mapping[str, str | Broker], errors: list[StreamError]
+) -> dict[str, Broker]:
+    """Return the brokers by name, and add their mistakes to `errors`.
+
+    `from_arguments` has the URLs or brokers from the app's arguments, which override the settings.
+    """
     brokers: dict[str, Broker] = {}
-    urls: dict[str, Any] = {**settings.brokers, **given}
-    urls.setdefault("default", "memory://")
-    for name, one in urls.items():
+    definitions: dict[str, Any] = {**settings.brokers, **from_arguments}
+    definitions.setdefault("default", "memory://")
+    for name, definition in definitions.items():
         try:
-            brokers[name] = _made(settings, name, one)
+            brokers[name] = _broker_from(settings, name, definition)
         except ConfigError as error:
             errors.append(error)
         except ExceptionGroup as group:
             errors.extend(error for error in group.exceptions if isinstance(error, StreamError))
-        if name not in brokers and name not in given:  # the app will not start, and so not warn
-            errors.extend(ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(one, "brokers", name))
+        # The app will not start, so the warnings of its start would never show.
+        if name not in brokers and name not in from_arguments:
+            errors.extend(
+                ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(definition, "brokers", name)
+            )
     return brokers
 
 
-def origins_of(settings: Settings, given: Mapping[str, str]) -> dict[str, str]:
+def origins_of(settings: Settings, argument_origins: Mapping[str, str]) -> dict[str, str]:
     """Return where the URL of each broker comes from. The default broker is missing if nothing names it."""
     origins = dict.fromkeys(settings.brokers, BrokerTable.origin)
     for name, table in settings.brokers.items():
         if isinstance(table, BrokerTable):  # settings that the code has made have plain dicts
             origins[name] = table.origin
-    return origins | dict(given)
+    return origins | dict(argument_origins)
 
 
 def system_of(broker: Broker) -> str:
@@ -55,18 +62,21 @@ def system_of(broker: Broker) -> str:
 
 def memory_warning(configured: Mapping[str, str]) -> str:
     """Return the warning for a default broker that is not among the `configured` ones."""
-    others = f'choose another with broker="{next(iter(configured))}" where it is used, ' if configured else ""
+    other_remedies = f'choose another with broker="{next(iter(configured))}" where it is used, ' if configured else ""
     if has_django_application():
-        others += 'use Django\'s database with STREAMFW = {"brokers": {"default": {"url": "django://"}}}, '
+        other_remedies += 'use Django\'s database with STREAMFW = {"brokers": {"default": {"url": "django://"}}}, '
     return (
         "no URL is configured for broker 'default', so its messages stay in this process and are lost when it ends: "
-        f'{others}set STREAMFW_BROKERS__DEFAULT__URL, write url = "sqlite:///messages.db" below [brokers.default] in '
+        f'{other_remedies}set STREAMFW_BROKERS__DEFAULT__URL, write url = "sqlite:///messages.db" below '
+        "[brokers.default] in "
         'streamfw.toml, or ask for memory with App(broker="memory://")'
     )
 
 
-def warning_once(connection: Callable[[str], Connection], text: str) -> Callable[[str], Connection]:
-    """Return `connection`, which logs `text` at its first call."""
+def with_first_use_warning(connection: Callable[[str], Connection], text: str) -> Callable[[str], Connection]:
+    """Wrap `connection`, which returns a broker's connection by name, so that its first call logs `text` as
+    a warning.
+    """
     warn = cache(lambda: logger.warning("%s", text))
 
     def warn_and_connect(name: str) -> Connection:
@@ -76,16 +86,19 @@ def warning_once(connection: Callable[[str], Connection], text: str) -> Callable
     return warn_and_connect
 
 
-def _made(settings: Settings, name: str, given: Any) -> Broker:
-    if isinstance(given, Broker):
-        return given
-    if isinstance(given, str):
+def _broker_from(settings: Settings, name: str, definition: Any) -> Broker:
+    """Return the broker for a `Broker`, a URL, or a table of options with a URL. Raises `ConfigError`."""
+    if isinstance(definition, Broker):
+        return definition
+    if isinstance(definition, str):
         # A URL from the arguments replaces the configured one, and keeps its other options.
-        options = options_for(given, settings.brokers.get(name, {}))
-        return make_broker(f"brokers.{name}", given, options)
-    if not isinstance(given, Mapping):
-        raise ConfigError(f"brokers.{name}", f"is a URL or a Broker, not {type(given).__name__}{as_url(given)}")
-    options = dict(given)
+        options = options_for(definition, settings.brokers.get(name, {}))
+        return make_broker(f"brokers.{name}", definition, options)
+    if not isinstance(definition, Mapping):
+        raise ConfigError(
+            f"brokers.{name}", f"is a URL or a Broker, not {type(definition).__name__}{url_remedy(definition)}"
+        )
+    options = dict(definition)
     url = url_text(options.pop("url", None))
     if not url:
         raise ConfigError(f"brokers.{name}.url", "the broker's URL is missing")

@@ -1,4 +1,8 @@
-"""Finds the components of an app, and checks each with those that use it."""
+"""Collects the components of an app, checks how it uses them, and lets them supply middleware.
+
+A `Component` is an object that hooks into the app, such as an inbox. It may be given in ``components=`` or as
+middleware.
+"""
 
 from __future__ import annotations
 
@@ -10,30 +14,30 @@ from streamfw.inbox import Inbox
 from streamfw.message import Message
 from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Outcome
-from streamfw.outcome.policy import Told
+from streamfw.outcome.policy import FailureCallback
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 
 __all__ = [
     "component_mistakes",
     "components_among",
-    "each_inbox_once",
     "handler_layers",
-    "misplaced",
+    "misplaced_components",
     "publish_layers",
-    "telling",
+    "with_component_hooks",
+    "without_repeated_inboxes",
 ]
 
 
 def components_among(*lists: object) -> list[Component]:
     """Return each component once, in order. Other middleware is left out."""
-    found: list[Component] = []
-    for each in lists:
-        if not isinstance(each, Sequence):  # this mistake is reported elsewhere
+    components: list[Component] = []
+    for entries in lists:
+        if not isinstance(entries, Sequence):  # this mistake is reported elsewhere
             continue
-        for one in each:
-            if isinstance(one, Component) and not any(one is known for known in found):
-                found.append(one)
-    return found
+        for entry in entries:
+            if isinstance(entry, Component) and not any(entry is component for component in components):
+                components.append(entry)
+    return components
 
 
 def component_mistakes(
@@ -42,68 +46,78 @@ def component_mistakes(
     publish_middleware: Sequence[object],
     brokers: Mapping[str, Broker],
 ) -> Iterator[tuple[str, str]]:
-    """Return pairs of a component's name and a mistake. `users`: subscribers, each with everything that it uses."""
+    """Yield pairs of a component's name and a mistake. `users`: subscribers, each with everything that it uses."""
     for component in components:
         use = ComponentUse(
             brokers=brokers,
-            subscribers=tuple(user for user, used in users if any(one is component for one in used)),
-            publishes=any(one is component for one in publish_middleware),
+            subscribers=tuple(subscriber for subscriber, used in users if any(entry is component for entry in used)),
+            publishes=any(layer is component for layer in publish_middleware),
         )
         for mistake in component.check(use):
             yield component.describe(), mistake
 
 
-def misplaced(components: Sequence[object], middleware: Sequence[Component]) -> Iterator[str]:
+def misplaced_components(components: Sequence[object], middleware: Sequence[Component]) -> Iterator[str]:
     """Yield a mistake for each entry of ``components=`` that would do nothing there."""
-    for one in components:
-        if isinstance(one, type):
-            yield f"{one.__name__} is a class, and an instance is needed: write {one.__name__}(..)"
-        elif not isinstance(one, Component):
-            yield f"{one!r} is not a Component"
-        elif isinstance(one, Inbox | Tracked) and one not in middleware:
-            name = type(one).__name__
+    for entry in components:
+        if isinstance(entry, type):
+            yield f"{entry.__name__} is a class, and an instance is needed: write {entry.__name__}(..)"
+        elif not isinstance(entry, Component):
+            yield f"{entry!r} is not a Component"
+        elif isinstance(entry, Inbox | Tracked) and entry not in middleware:
+            name = type(entry).__name__
             yield f"{name} is middleware, and sees no message here: write middleware=[{name}(..)]"
 
 
-def each_inbox_once(layers: Sequence[Middleware]) -> list[Middleware]:
+def without_repeated_inboxes(layers: Sequence[Middleware]) -> list[Middleware]:
     """Return `layers` with a repeated inbox in its first place only. It would take its own marks for duplicates."""
-    return [one for place, one in enumerate(layers) if not (isinstance(one, Inbox) and one in layers[:place])]
+    return [layer for index, layer in enumerate(layers) if not (isinstance(layer, Inbox) and layer in layers[:index])]
 
 
-def handler_layers(middleware: Sequence[Middleware], user: UsingSubscriber) -> list[Middleware]:
-    """Return the middleware of a subscriber. Components among it may have one for each subscriber."""
+def handler_layers(middleware: Sequence[Middleware], subscriber: UsingSubscriber) -> list[Middleware]:
+    """Return the middleware of a subscriber. A component in it may replace itself with a layer for this subscriber."""
     layers: list[Middleware] = []
     for layer in middleware:
-        given: object = layer
-        own = given.for_subscriber(user) if isinstance(given, Component) else None
-        layers.append(layer if own is None else own)
+        candidate: object = layer
+        replacement = candidate.for_subscriber(subscriber) if isinstance(candidate, Component) else None
+        layers.append(layer if replacement is None else replacement)
     return layers
 
 
 def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list[PublishMiddleware]:
-    """Return the publish middleware for one broker. Components among it may have one for each broker."""
+    """Return the publish middleware for one broker.
+
+    A component in it may replace itself with a layer for this broker.
+    """
     layers: list[PublishMiddleware] = []
     # A tracker stores the message instead of passing it on, so it comes last.
     for layer in sorted(middleware, key=lambda layer: isinstance(layer, Tracked)):
-        given: object = layer
-        own = given.for_publishes(broker) if isinstance(given, Component) else None
-        layers.append(layer if own is None else own)
+        candidate: object = layer
+        replacement = candidate.for_publishes(broker) if isinstance(candidate, Component) else None
+        layers.append(layer if replacement is None else replacement)
     return layers
 
 
-def telling(told: Told, layers: Sequence[object]) -> Told:
-    """Return `told`, and also tell the components among `layers` of messages that end without a success."""
-    components = [layer for layer in layers if isinstance(layer, Component)]
-    listening = [one.message_ended for one in components if type(one).message_ended is not Component.message_ended]
-    if not listening:
-        return told
+def with_component_hooks(on_outcome: FailureCallback, layers: Sequence[object]) -> FailureCallback:
+    """Wrap the callback `on_outcome`, so that it also calls `Component.message_ended` of the components among `layers`.
 
-    def tell(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
-        told(message, error, outcome, by_rule)
+    They learn of each message that is settled for good without a success of its handler.
+    """
+    components = [layer for layer in layers if isinstance(layer, Component)]
+    hooks = [
+        component.message_ended
+        for component in components
+        if type(component).message_ended is not Component.message_ended
+    ]
+    if not hooks:
+        return on_outcome
+
+    def notify(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
+        on_outcome(message, error, outcome, by_rule)
         if outcome is ACK:
             outcome = Ack()  # `ACK` itself stands for a duplicate
         if isinstance(outcome, Ack | DeadLetter | Drop):
-            for ended in listening:
-                ended(message, outcome)
+            for hook in hooks:
+                hook(message, outcome)
 
-    return tell
+    return notify

@@ -1,4 +1,4 @@
-"""Lends the pools of brokers to handlers."""
+"""Lends the connection pool of a database broker to the handlers that take a `Pool` or `SyncPool`."""
 
 from __future__ import annotations
 
@@ -9,50 +9,60 @@ from streamfw.component import Component, RunningApp
 from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.engine.assembly.compiled import Compiled
-from streamfw.util.functions import place_of
+from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.declaration import Declaration
 
-from .store_use import StoreUse
+from .store_use import StoreSetup
 
 
 def _has_pool(broker: Broker) -> bool:
     return SqlStore.of(broker.new_connection()).has_pool
 
 
-class Pools(Component):
+class PoolLender(Component):
     """Fills the parameters that are marked with `Borrowed`, when the brokers are connected."""
 
     name = "pools"
 
-    def __init__(self, brokers: Mapping[str, Broker], store: StoreUse) -> None:
+    def __init__(self, brokers: Mapping[str, Broker], store: StoreSetup) -> None:
         self._brokers = brokers
         self._store = store
+        # Each as (handler, parameter, broker, whether the pool is a blocking one).
         self.borrowers: list[tuple[Compiled, str, str, bool]] = []
 
     def lend(self, d: Declaration, database: str | None, compiled: Compiled) -> Iterator[str]:
-        """Find the broker of each such parameter, and yield the mistakes. On memory, the value comes from the state."""
-        blocking = place_of(d.handler, d.run_in) == "thread"
-        for parameter, (kind, marker) in compiled.pools.items():
-            named = {name: one for name, one in self._brokers.items() if marker.broker in (None, name)}
-            stores = [name for name, one in named.items() if one.offers(SqlStore) and _has_pool(one)]
-            data = self._store.name if self._store.has_data_of(d.broker) else None
-            stores = [name for name in (database, data, d.broker) if name and name in stores][:1] or stores
+        """Choose the broker for each parameter that takes a pool, and yield the mistakes.
+
+        `database` is that of the handler's transaction. A broker in memory has no pool, so the parameter then takes a
+        value of the lifespan.
+        """
+        blocking = run_location_of(d.handler, d.run_in) == "thread"
+        for parameter, (cls, marker) in compiled.pools.items():
+            candidates = {name: broker for name, broker in self._brokers.items() if marker.broker in (None, name)}
+            with_pool = [name for name, broker in candidates.items() if broker.offers(SqlStore) and _has_pool(broker)]
+            data_store = self._store.name if self._store.has_data_of(d.broker) else None
+            # Prefer the transaction's database, then the store with the handler's tables, then the subscriber's broker.
+            with_pool = [name for name in (database, data_store, d.broker) if name and name in with_pool][
+                :1
+            ] or with_pool
             if marker.blocking != blocking:
                 yield f"parameter {parameter!r}: an `async def` handler takes a Pool, and a `def` handler a SyncPool"
-            elif named and all(isinstance(one, SimulatedDatabase) for one in named.values()):
-                compiled.states[parameter] = kind
-            elif len(stores) != 1:
+            elif candidates and all(isinstance(broker, SimulatedDatabase) for broker in candidates.values()):
+                compiled.states[parameter] = cls
+            elif len(with_pool) != 1:
                 yield (
-                    f"parameter {parameter!r} borrows a pool, and {len(stores) or 'no'} brokers on Postgres match: "
+                    f"parameter {parameter!r} borrows a pool, and {len(with_pool) or 'no'} brokers on Postgres match: "
                     "name one, as in Annotated[Pool, Borrowed('db')]"
                 )
-            elif kind is not None and not SqlStore.of(named[stores[0]].new_connection()).supplies(kind, pool=True):
-                yield f"parameter {parameter!r}: the pool cannot be passed as {kind.__name__}: take the broker's Pool"
+            elif cls is not None and not SqlStore.of(candidates[with_pool[0]].new_connection()).supplies(
+                cls, pool=True
+            ):
+                yield f"parameter {parameter!r}: the pool cannot be passed as {cls.__name__}: take the broker's Pool"
             else:
-                compiled.borrows.add(stores[0])
-                self.borrowers.append((compiled, parameter, stores[0], blocking))
+                compiled.borrows.add(with_pool[0])
+                self.borrowers.append((compiled, parameter, with_pool[0], blocking))
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`."""
+        """Give each borrower its pool, now that the brokers are connected."""
         for compiled, parameter, broker, blocking in self.borrowers:
             compiled.bind(parameter, await SqlStore.of(app.connection(broker)).lend_pool(blocking))

@@ -1,4 +1,6 @@
-"""Makes what all subscribers and publishers of an app share: brokers, store, outbox, jobs and publish paths."""
+"""Makes what all subscribers and publishers of an app share: brokers, store, outbox, jobs and publish paths, which
+carry a message from a publisher to its broker.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +16,21 @@ from streamfw.engine.assembly.built import AppDeclaration
 from streamfw.engine.assembly.checks.declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
 from streamfw.engine.assembly.enum_names import with_plain_names
 from streamfw.engine.assembly.findings import Findings
-from streamfw.engine.assembly.selection import Selection
-from streamfw.engine.assembly.tables.table_homes import TableHomes
+from streamfw.engine.assembly.selection import SubscriberSelection
+from streamfw.engine.assembly.tables.table_homes import TableLocations
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.observe.tracing import BrokerFacts
-from streamfw.util.advice import as_text
+from streamfw.util.advice import text_remedy
 from streamfw.vocabulary.declaration import Declaration
 
-from .brokers import make_brokers, memory_warning, system_of, warning_once
-from .components import components_among, misplaced, publish_layers
-from .job_use import JobUse
-from .outbox_use import OutboxUse
-from .pools import Pools
-from .store_use import StoreUse, store_mistakes
-from .transactions import TransactionUse
+from .brokers import make_brokers, memory_warning, system_of, with_first_use_warning
+from .components import components_among, misplaced_components, publish_layers
+from .job_use import JobSetup
+from .outbox_use import OutboxSetup
+from .pools import PoolLender
+from .store_use import StoreSetup, store_mistakes
+from .transactions import TransactionSetup
 
 
 class Services(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,55 +50,61 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
     relays: Sequence[object]
     brokers: dict[str, Broker]
     paths: dict[str, PublishPath]
-    store: StoreUse
-    tables: TableHomes
-    outbox: OutboxUse
-    transactions: TransactionUse
-    pools: Pools
-    jobs: JobUse
+    store: StoreSetup
+    tables: TableLocations
+    outbox: OutboxSetup
+    transactions: TransactionSetup
+    pools: PoolLender
+    jobs: JobSetup
     offload: Offload
     member: str
 
 
 def make_services(
-    given: AppDeclaration, declared: Sequence[Declaration], selection: Selection, findings: Findings
+    original_app: AppDeclaration, declared: Sequence[Declaration], selection: SubscriberSelection, findings: Findings
 ) -> Services:
     """Make the shared parts of an app, and report their mistakes.
 
     Each part gets the other parts that it needs as arguments.
     """
-    settings = given.settings
+    settings = original_app.settings
     app_name: object = settings.name
     if not isinstance(app_name, str):
         findings.warn(
-            f"the name of the app is a {type(app_name).__name__}, but a default group needs text{as_text(app_name)}. "
+            f"the name of the app is a {type(app_name).__name__}, but a default group needs "
+            f"text{text_remedy(app_name)}. "
             "The marks of an inbox change with the name"
         )
-    brokers = make_brokers(settings, given.brokers, findings.errors)
+    brokers = make_brokers(settings, original_app.brokers, findings.errors)
     declared = list(with_plain_names(declared, brokers, settings.name, findings))
-    in_middleware = components_among(given.middleware, given.publish_middleware, *(d.middleware for d in declared))
-    store_users = [given.outbox, *in_middleware, *components_among(given.components)]
-    store = StoreUse(_store_name(settings.store, brokers, findings), brokers, declared, store_users)
-    tables = TableHomes(brokers, store.name, given.tables_in_store)
-    outbox = OutboxUse(given, brokers, store)
-    for mistake in misplaced(given.components, in_middleware):
-        findings.wrong("components", mistake)
-    app = _without_mistakes(given, findings)
+    in_middleware = components_among(
+        original_app.middleware, original_app.publish_middleware, *(declaration.middleware for declaration in declared)
+    )
+    store_users = [original_app.outbox, *in_middleware, *components_among(original_app.components)]
+    store = StoreSetup(_store_name(settings.store, brokers, findings), brokers, declared, store_users)
+    tables = TableLocations(brokers, store.name, original_app.tables_in_store)
+    outbox = OutboxSetup(original_app, brokers, store)
+    for mistake in misplaced_components(original_app.components, in_middleware):
+        findings.add_mistake("components", mistake)
+    app = _without_mistakes(original_app, findings)
     connections = {name: _connection_for_publishes(name, app, declared, findings) for name in brokers}
-    destinations = outbox.destinations(given, declared)
+    destinations = outbox.destinations(original_app, declared)
     for mistake in outbox.mistakes():
-        findings.wrong("outbox", mistake)
+        findings.add_mistake("outbox", mistake)
 
     relays = outbox.relays()
     relay_handlers = [relay.handler for relay in relays]
-    placed = [*map(store.placed, tables.placed(declared, has_default="default" in app.origins)), *relays]
+    placed = [
+        *map(store.move_schedule_to_store, tables.assign_brokers(declared, has_default="default" in app.origins)),
+        *relays,
+    ]
     # The setting `store` adds an outbox that the code never mentions, so the setting `only` need not name its relays.
     running = selection.running_here(placed, always=relay_handlers if store.name is not None else ())
 
     # Jobs are sent through the paths, and the paths record jobs. So the jobs get the dictionary before it is filled.
     paths: dict[str, PublishPath] = {}
-    jobs = JobUse(app.components, settings.name, brokers, paths, store, outbox, app.connection, tables.broker_of)
-    timed = any(selection.configured(d).timeout is not None for d in running)
+    jobs = JobSetup(app.components, settings.name, brokers, paths, store, outbox, app.connection, tables.broker_of)
+    has_timeouts = any(selection.apply_settings(declaration).timeout is not None for declaration in running)
     for name, broker in brokers.items():
         paths[name] = PublishPath(
             destinations[name],
@@ -105,8 +113,8 @@ def make_services(
             around=app.observation.around_publishes(BrokerFacts(broker=name, system=system_of(broker))),
             connection=connections[name],
             inbox=app.inbox,
-            caller_transaction=outbox.caller_transactions(name),
-            timed=timed,
+            caller_transaction=outbox.caller_transaction_finder(name),
+            has_timeouts=has_timeouts,
             jobs=None if jobs.keeper is None else jobs.keeper.sender,
             foreign_jobs=jobs.foreign_jobs.get(name),
         )
@@ -120,8 +128,8 @@ def make_services(
         store=store,
         tables=tables,
         outbox=outbox,
-        transactions=TransactionUse(brokers, app.components, app.connection),
-        pools=Pools(brokers, store),
+        transactions=TransactionSetup(brokers, app.components, app.connection),
+        pools=PoolLender(brokers, store),
         jobs=jobs,
         offload=Offload(settings.threads, settings.processes),
         member=f"{socket.gethostname()}-{os.getpid()}-{os.urandom(3).hex()}",
@@ -130,16 +138,16 @@ def make_services(
 
 def _store_name(name: str | None, brokers: Mapping[str, Broker], findings: Findings) -> str | None:
     """Return the setting `store`, or None if it has a mistake."""
-    if name is None or findings.has_failed(name):
+    if name is None or findings.is_misconfigured(name):
         return None
     mistakes = list(store_mistakes(name, brokers))
     for mistake in mistakes:
-        findings.wrong_setting("store", mistake)
+        findings.add_for_setting("store", mistake)
     if mistakes:
         return None
-    if brokers[name].process_local and not all(one.process_local for one in brokers.values()):
-        lost = "so its marks, delayed messages and outbox are lost when the process ends"
-        findings.warn(f"the store {name!r} is in memory, {lost}: give it the URL of a database")
+    if brokers[name].process_local and not all(broker.process_local for broker in brokers.values()):
+        consequence = "so its marks, delayed messages and outbox are lost when the process ends"
+        findings.warn(f"the store {name!r} is in memory, {consequence}: give it the URL of a database")
     return name
 
 
@@ -147,12 +155,12 @@ def _without_mistakes(app: AppDeclaration, findings: Findings) -> AppDeclaration
     """Report a wrong codec or middleware. Return a copy of `app` without them, and with only real components."""
     app = msgspec.structs.replace(app, components=components_among(app.components))
     if (wrong_codec := codec_mistake(app.codec)) is not None:
-        findings.wrong("codec", wrong_codec)
+        findings.add_mistake("codec", wrong_codec)
         app = msgspec.structs.replace(app, codec=JsonCodec())
     for option in ("middleware", "publish_middleware"):
         mistakes = list(middleware_mistakes(getattr(app, option), check_calls=option == "middleware"))
         for mistake in mistakes:
-            findings.wrong(option, mistake)
+            findings.add_mistake(option, mistake)
         if mistakes:
             app = msgspec.structs.replace(app, **{option: ()})
     for layer in app.publish_middleware:  # These are only warnings, because an app that never publishes works.
@@ -172,7 +180,7 @@ def _connection_for_publishes(
     if broker in app.origins:
         return app.connection
     text = memory_warning(app.origins)
-    if app.origins and all(d.broker != "default" for d in declared):
-        return warning_once(app.connection, text)
+    if app.origins and all(declaration.broker != "default" for declaration in declared):
+        return with_first_use_warning(app.connection, text)
     findings.warn(text)
     return app.connection

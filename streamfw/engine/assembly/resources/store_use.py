@@ -1,4 +1,8 @@
-"""Decides what the store of an app supplies for each subscriber."""
+"""Checks the setting ``store``, and decides what the store supplies for each subscriber.
+
+The *store* is the one database among an app's brokers that keeps state for subscribers on any broker, such as inbox
+marks, schedules and limits.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.contracts.limits import RateStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
@@ -25,76 +29,92 @@ from streamfw.util.addresses import same_broker
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-_NEEDED: Final = (Transactions, MarkStore, ScheduleStore, RateStore, UniqueMessages)
+_REQUIRED_CONTRACTS: Final = (Transactions, MarkStore, ScheduleStore, RateStore, UniqueMessages)
 
 
 def store_mistakes(name: object, brokers: Mapping[str, Broker]) -> Iterator[str]:
-    """Yield what is wrong with the setting `store`. A value that may be a URL is not shown."""
-    able = [each for each, one in brokers.items() if all(map(one.offers, _NEEDED))]
+    """Yield the mistakes in the setting `store`.
+
+    A value that may be a URL is not shown, because it may have a password.
+    """
+    suitable = [broker_name for broker_name, broker in brokers.items() if all(map(broker.offers, _REQUIRED_CONTRACTS))]
     example = 'write store = "db", and the URL of the database below [brokers.db]'
     if not isinstance(name, str) or not name or any(sign in name for sign in ":/@="):
-        kind = "an empty name" if name == "" else "a URL or a path" if isinstance(name, str) else type(name).__name__
-        yield f"the name of one of the app's brokers is needed, not {kind}: {example}"
+        description = (
+            "an empty name" if name == "" else "a URL or a path" if isinstance(name, str) else type(name).__name__
+        )
+        yield f"the name of one of the app's brokers is needed, not {description}: {example}"
     elif name not in brokers:
-        yield f"{no_broker(name)}{near(name, brokers)}"
-    elif name not in able:
-        others = f"name {' or '.join(map(repr, able))}" if able else example
-        yield f"broker {name!r} ({brokers[name].describe()}) is not on SQLite, Postgres or MySQL: {others}"
+        yield f"{describe_unknown_broker(name)}{near(name, brokers)}"
+    elif name not in suitable:
+        remedy = f"name {' or '.join(map(repr, suitable))}" if suitable else example
+        yield f"broker {name!r} ({brokers[name].describe()}) is not on SQLite, Postgres or MySQL: {remedy}"
 
 
-class StoreUse:
+class StoreSetup:
     """The store of one app.
 
     - `name`: None without a store. If the broker ``default`` is the same database, it takes the store's place, and the
-      configured name is its `twin`. Not if the code names the store for a transaction or a component.
+      configured name is its `twin`. That does not happen if the code names the store for a transaction or a component.
     - `added`: the inboxes that the build has given to subscribers.
     """
 
     def __init__(
-        self, name: str | None, brokers: Mapping[str, Broker], declared: Sequence[Declaration], parts: Sequence[object]
+        self,
+        name: str | None,
+        brokers: Mapping[str, Broker],
+        declared: Sequence[Declaration],
+        store_users: Sequence[object],
     ) -> None:
-        """Give the store to those `parts` that name none: the outbox and the components."""
+        """Give the store to those `store_users` that name none: the outbox and the components."""
         self._brokers = brokers
         self.name = name
         self.twin: str | None = None
-        unnamed = [one for one in parts if isinstance(one, Inbox | Tracked | Jobs)]
-        for one in unnamed:
-            one.use_store(None)  # an earlier build may have given it another
-        named = [getattr(one, "store", None) for one in parts] + [requested_database(d, None) for d in declared]
-        if name is not None and name != "default" and name not in named and "default" in brokers:
+        components = [user for user in store_users if isinstance(user, Inbox | Tracked | Jobs)]
+        for component in components:
+            component.use_store(None)  # an earlier build may have given it another
+        named_stores = [getattr(user, "store", None) for user in store_users] + [
+            requested_database(declaration, None) for declaration in declared
+        ]
+        if name is not None and name != "default" and name not in named_stores and "default" in brokers:
             store = brokers[name]
             default = brokers["default"]
             if store.offers(SqlStore) and same_broker(store.address(), default.address()):
                 self.name = "default"
                 self.twin = name
-        for one in unnamed:
-            one.use_store(self.name)
+        for component in components:
+            component.use_store(self.name)
         self.added: list[Inbox] = []
-        self._inbox: Inbox | None = None
+        self._shared_inbox: Inbox | None = None
 
     def has_data_of(self, broker: str) -> bool:
-        """Return whether the users of `broker` have their tables in the store."""
+        """Return whether the handlers and publishers of `broker` have their own tables in the store."""
         return self.name is not None and not has_own_data(broker, self._brokers)
 
-    def placed(self, d: Declaration) -> Declaration:
-        """Return periodic work on the store. Its publishers stay on the broker that it had."""
-        broker = self._brokers.get(d.broker) if isinstance(d.broker, str) else None
-        if self.name is None or broker is None or not isinstance(d.source, Schedule):
-            return d
-        if d.broker in (self.name, self.twin):
-            return msgspec.structs.replace(d, publishes_on="default")
-        if d.broker == "default" or not broker.offers(ScheduleStore):
-            return msgspec.structs.replace(d, broker=self.name, publishes_on=d.broker)
-        return d
+    def move_schedule_to_store(self, declaration: Declaration) -> Declaration:
+        """Return the declaration, moved to the store if it is periodic work that belongs there.
+
+        Its publishers stay on the broker that it had.
+        """
+        broker = self._brokers.get(declaration.broker) if isinstance(declaration.broker, str) else None
+        if self.name is None or broker is None or not isinstance(declaration.source, Schedule):
+            return declaration
+        if declaration.broker in (self.name, self.twin):
+            return msgspec.structs.replace(declaration, publishes_on="default")
+        if declaration.broker == "default" or not broker.offers(ScheduleStore):
+            return msgspec.structs.replace(declaration, broker=self.name, publishes_on=declaration.broker)
+        return declaration
 
     def with_inbox(self, middleware: Sequence[Middleware]) -> Sequence[Middleware]:
-        """Return `middleware` inside an inbox of the store, unless it has one there."""
+        """Return `middleware` with an inbox of the store as its outermost layer, unless it has such an
+        inbox already.
+        """
         assert self.name is not None
         if any(isinstance(layer, Inbox) and layer.store == self.name for layer in middleware):
             return middleware
-        if self._inbox is None:
-            self._inbox = self.add_inbox(Inbox(self.name))
-        return [self._inbox, *middleware]
+        if self._shared_inbox is None:
+            self._shared_inbox = self.add_inbox(Inbox(self.name))
+        return [self._shared_inbox, *middleware]
 
     def add_inbox(self, inbox: Inbox) -> Inbox:
         """Make an inbox that the code does not mention a component of the app, and return it."""

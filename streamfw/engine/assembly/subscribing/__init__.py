@@ -1,1 +1,1 @@
-"""Joins a declaration, its calls and the app's resources into a subscriber with a plan."""
+"""Joins a declaration, its calls and the app's resources into a subscriber, with the plan for its pump."""

@@ -1,4 +1,7 @@
-"""The options of a subscriber to a broadcast."""
+"""Checks and adjusts the options of a subscriber to a broadcast.
+
+A broadcast reaches each process at most once. So it has no groups, retries, dead letters or transactions.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.contracts.broadcasts import is_broadcast, lack_of, seen_from
+from streamfw.contracts.broadcasts import broadcast_refusal, effective_broker, is_broadcast
 from streamfw.contracts.limits import limits_of
 from streamfw.engine.assembly.findings import Findings
 from streamfw.inbox import Inbox
@@ -18,46 +21,61 @@ from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
 from streamfw.vocabulary.middleware import Middleware
 
 
-def for_broadcast(
-    d: Declaration, is_transactional: bool, broker: Broker, findings: Findings
+def adjust_for_broadcast(
+    declaration: Declaration, is_transactional: bool, broker: Broker, findings: Findings
 ) -> tuple[Declaration, Broker]:
-    """Return the declaration and the broker to build with. They change only for a broadcast, whose mistakes are
-    reported."""
-    if isinstance(d.dead_letter, str) and is_broadcast(d.dead_letter):
-        findings.wrong_subscriber(d, "dead_letter=: a broadcast would lose the dead letters: use a plain name")
-    if not is_broadcast(d.name):
-        return d, broker
-    if lack := lack_of(broker):
-        findings.wrong_subscriber(d, lack)
-    why = "a broadcast reaches each process at most once, and keeps no state: remove it, or subscribe to a plain name"
-    findings.wrong_subscriber(d, *(f"{option}: {why}" for option in _options_of_queues(d, is_transactional)))
-    if d.switch is not None and _keeps_message(d.switch.otherwise):
-        findings.wrong_subscriber(d, "otherwise=: a broadcast has neither retries nor dead letters: write Drop")
-    d = msgspec.structs.replace(d, attempts=1, dead_letter=None, commit=None)
-    return d, seen_from(d.name, broker)
+    """Return the declaration and the broker to build a subscriber with, and report the options that a broadcast lacks.
+
+    For any other subscriber, both are returned unchanged.
+    """
+    if isinstance(declaration.dead_letter, str) and is_broadcast(declaration.dead_letter):
+        findings.add_for_subscriber(
+            declaration, "dead_letter=: a broadcast would lose the dead letters: use a plain name"
+        )
+    if not is_broadcast(declaration.name):
+        return declaration, broker
+    if unsupported := broadcast_refusal(broker):
+        findings.add_for_subscriber(declaration, unsupported)
+    reason = (
+        "a broadcast reaches each process at most once, and keeps no state: remove it, or subscribe to a plain name"
+    )
+    findings.add_for_subscriber(
+        declaration, *(f"{option}: {reason}" for option in _queue_only_options(declaration, is_transactional))
+    )
+    if declaration.switch is not None and _keeps_message(declaration.switch.otherwise):
+        findings.add_for_subscriber(
+            declaration, "otherwise=: a broadcast has neither retries nor dead letters: write Drop"
+        )
+    declaration = msgspec.structs.replace(declaration, attempts=1, dead_letter=None, commit=None)
+    return declaration, effective_broker(declaration.name, broker)
 
 
-def applicable(d: Declaration, middleware: Sequence[Middleware]) -> Sequence[Middleware]:
+def applicable_middleware(declaration: Declaration, middleware: Sequence[Middleware]) -> Sequence[Middleware]:
     """Return the middleware that applies to a subscriber. An inbox would give a broadcast to only one process."""
-    if not is_broadcast(d.name):
+    if not is_broadcast(declaration.name):
         return middleware
     return [layer for layer in middleware if not isinstance(layer, Inbox | Tracked)]
 
 
 def _keeps_message(otherwise: object) -> bool:
+    """Return whether a switch's ``otherwise=`` is an outcome that keeps the message, such as a retry or a
+    dead letter.
+    """
     return is_outcome(otherwise) and otherwise not in (Ack, Drop) and not isinstance(otherwise, Ack | Drop)
 
 
-def _options_of_queues(d: Declaration, is_transactional: bool) -> Iterator[str]:
+def _queue_only_options(declaration: Declaration, is_transactional: bool) -> Iterator[str]:
+    """Return the subscriber's options that need a queue, as the user would write them."""
     is_given = {
         "transactional=": is_transactional,
-        "group=": d.group is not None,
-        "attempts=": d.attempts not in (None, 1),
-        "backoff=": d.backoff != Backoff(),
-        "Retry in on_error=": any(rule is Retry or isinstance(rule, Retry) for rule in d.on_error.values()),
-        "dead_letter=": d.dead_letter not in (None, DEFAULT_DEAD_LETTER),
-        "on_dead_letter=": d.on_dead_letter is not None,
-        "a Limit without each_process=True": any(not limit.each_process for limit in limits_of(d.limit)),
-        "Inbox or Tracked in middleware=": len(applicable(d, d.middleware)) < len(d.middleware),
+        "group=": declaration.group is not None,
+        "attempts=": declaration.attempts not in (None, 1),
+        "backoff=": declaration.backoff != Backoff(),
+        "Retry in on_error=": any(rule is Retry or isinstance(rule, Retry) for rule in declaration.on_error.values()),
+        "dead_letter=": declaration.dead_letter not in (None, DEFAULT_DEAD_LETTER),
+        "on_dead_letter=": declaration.on_dead_letter is not None,
+        "a Limit without each_process=True": any(not limit.each_process for limit in limits_of(declaration.limit)),
+        "Inbox or Tracked in middleware=": len(applicable_middleware(declaration, declaration.middleware))
+        < len(declaration.middleware),
     }
     return (option for option, given in is_given.items() if given)

@@ -1,4 +1,7 @@
-"""Wraps the call of a handler in its layers, from middleware to limits, and makes the plan of its pump."""
+"""Wraps the call of a handler in its layers, and makes the `PumpPlan` by which the subscriber's pump runs it.
+
+The layers are, from the outermost: limits, the recorder of jobs, logging, tracing, the transaction, and middleware.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,22 @@ from typing import cast
 from streamfw.broker import Delivery, Source
 from streamfw.component import UsingSubscriber
 from streamfw.engine.assembly.built import AppDeclaration, BuiltSubscriber
-from streamfw.engine.assembly.calls.wrappers import in_a_task, putting_aside
+from streamfw.engine.assembly.calls.wrappers import dead_letter_publisher, in_own_task
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.engine.assembly.placement import actual_place
-from streamfw.engine.assembly.resources.components import handler_layers, telling
-from streamfw.engine.assembly.resources.transactions import TransactionUse
+from streamfw.engine.assembly.resources.components import handler_layers, with_component_hooks
+from streamfw.engine.assembly.resources.transactions import TransactionSetup
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.publishing.path import PublishPath
-from streamfw.engine.runtime.calling.repeats import undoing_failed_calls
-from streamfw.engine.runtime.calling.second_look import looking, refusable
-from streamfw.engine.runtime.state.plan import Plan, Sharing, Watch
-from streamfw.engine.runtime.state.streak import Streak
-from streamfw.engine.runtime.working.originals import always_restoring
-from streamfw.features.limits.limiter import Limiter, by_key, limited
+from streamfw.engine.runtime.calling.repeats import with_savepoint_guards
+from streamfw.engine.runtime.calling.second_look import catch_refusals, with_lease_check
+from streamfw.engine.runtime.state.plan import CommitSharing, FetchObserver, PumpPlan
+from streamfw.engine.runtime.state.streak import FailureStreak
+from streamfw.engine.runtime.working.originals import with_restore
+from streamfw.features.limits.limiter import Limiter, choose_by_key, with_limits
 from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import with_steps_after_verdict
-from streamfw.jobs.keeper import Keeper
+from streamfw.jobs.keeper import JobMonitor
 from streamfw.jobs.recorder import JobRecorder
 from streamfw.message import Message
 from streamfw.observe.logs import SubscriberLog
@@ -33,17 +36,17 @@ from streamfw.observe.tracing import SubscriberFacts
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import Ack, Outcome, Release
-from streamfw.outcome.asking import noting_batch, repeating_undone
+from streamfw.outcome.asking import repeat_undone_alone, with_batch_recorded
 from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch, Declaration
-from streamfw.vocabulary.dropped_outcomes import is_ours
+from streamfw.vocabulary.dropped_outcomes import is_builtin_layer
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
 
-from .letter_handlers import skipping_committed
+from .letter_handlers import with_commit_checks
 
 
-def layered(
-    d: Declaration,
+def build_layers(
+    declaration: Declaration,
     transaction: TransactionPlan,
     using: UsingSubscriber,
     call: Call,
@@ -51,146 +54,176 @@ def layered(
     handlers: Sequence[Handler],
     limiter: Limiter | None,
     app: AppDeclaration,
-    transactions: TransactionUse,
+    transactions: TransactionSetup,
     path: PublishPath,
-    system: str,
-    keeper: Keeper | None,
+    broker_system: str,
+    keeper: JobMonitor | None,
     stores_attempts: bool,
-    watches: list[Watch],
-    letters_of: BuiltSubscriber | None,
+    watches: list[FetchObserver],
+    main_subscriber: BuiltSubscriber | None,
     model: BuiltSubscriber | None,
-) -> tuple[Callable[[Callable[[], Source]], Plan], Histogram | None]:
+) -> tuple[Callable[[Callable[[], Source]], PumpPlan], Histogram | None]:
     """Return the function that makes the plan for a source, and the durations of the handler if they are measured.
 
-    The subscription of a template shares the compiled handlers, the durations and the names of spans with its `model`.
+    `call` is the innermost call. `main_subscriber` is set for a dead-letter handler: the subscriber whose dead letters
+    it gets. The subscription of a template shares the compiled handlers, the durations and the names of spans with its
+    `model`.
     """
     subscription = using.subscription
     is_transactional = transaction.database is not None
-    log = SubscriberLog(d.where, subscription)
+    log = SubscriberLog(declaration.where, subscription)
     # A relay reports its own failures, and the subscribers decide what expiry means.
-    is_relay = any(isinstance(layer, Relay) for layer in d.middleware)
-    tell = telling(log.failed, using.middleware)
-    streak = Streak(log, d.batch is not None)
+    is_relay = any(isinstance(layer, Relay) for layer in declaration.middleware)
+    log_and_notify = with_component_hooks(log.failed, using.middleware)
+    streak = FailureStreak(log, declaration.batch is not None)
 
-    def told(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
-        tell(message, error, outcome, by_rule)
+    def on_outcome(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
+        """Pass the policy's verdict on a message to the log, the components, the recorder of jobs and the streak."""
+        log_and_notify(message, error, outcome, by_rule)
         if recorder is not None:
-            recorder.told(message, error, outcome)
+            recorder.record_verdict(message, error, outcome)
         if not is_relay and not isinstance(outcome, Ack | Release):
-            streak.told(message, error, outcome)
+            streak.record_outcome(message, error, outcome)
 
     tracebacks = app.settings.dead_letter_tracebacks
     policy = Policy(
-        d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks, d.handler
+        declaration.attempts,
+        declaration.backoff,
+        declaration.on_error,
+        subscription.dead_letter is not None,
+        on_outcome,
+        tracebacks,
+        declaration.handler,
     )
     layers = handler_layers(cast("Sequence[Middleware]", using.middleware), using)
-    if letters_of is not None:
-        layers = skipping_committed(layers, using, letters_of, app.connection)
-    has_middleware = not all(map(is_ours, layers))
-    if has_middleware and d.batch is not None:
-        layers.insert(0, repeating_undone)
-    recorder = None if keeper is None else _add_recorder(layers, d, using, handlers, keeper)
+    if main_subscriber is not None:
+        layers = with_commit_checks(layers, using, main_subscriber, app.connection)
+    has_user_middleware = not all(map(is_builtin_layer, layers))
+    if has_user_middleware and declaration.batch is not None:
+        layers.insert(0, repeat_undone_alone)
+    recorder = None if keeper is None else _add_recorder(layers, declaration, using, handlers, keeper)
     if is_transactional:
-        layers = undoing_failed_calls(layers)
+        layers = with_savepoint_guards(layers)
 
-    call = _composed(call, layers, d, compiled, has_middleware)
-    may_wait = layers or compiled.components or is_transactional or d.task_per_message or limiter is not None
-    if may_wait or d.template or any(map(_looks_by_itself, handlers)):
-        call = _with_second_look(call, handlers if model is None else ())
-    if not is_transactional and any(isinstance(one, Inbox | Tracked) for one in using.middleware):
+    call = _apply_middleware(call, layers, declaration, compiled, has_user_middleware)
+    # While a layer waits, the process may lose the message. It must then not reach the handler.
+    may_wait = layers or compiled.components or is_transactional or declaration.task_per_message or limiter is not None
+    if may_wait or declaration.template or any(map(_checks_lease_itself, handlers)):
+        call = _with_lease_check(call, handlers if model is None else ())
+    if not is_transactional and any(isinstance(layer, Inbox | Tracked) for layer in using.middleware):
         call = with_steps_after_verdict(call)
-    if d.task_per_message:
-        call = in_a_task(call)
-    named = subscription if model is None else model.subscription
+    if declaration.task_per_message:
+        call = in_own_task(call)
+    observed = subscription if model is None else model.subscription
     facts = SubscriberFacts(
-        subscriber=d.handler_name, name=named.name, group=named.group, broker=d.broker, system=system
+        subscriber=declaration.handler_name,
+        name=observed.name,
+        group=observed.group,
+        broker=declaration.broker,
+        system=broker_system,
     )
-    around, durations = app.observation.around_handler(facts, d.durations, None if model is None else model.durations)
+    observe, durations = app.observation.around_handler(
+        facts, declaration.durations, None if model is None else model.durations
+    )
 
-    def make_plan(source: Callable[[], Source]) -> Plan:
-        inside, sharing = transactions.around(d, transaction, using, call, source)
-        whole = log.each(around(inside))
-        if d.letters_of is not None:
-            whole = always_restoring(whole)
+    def make_plan(source: Callable[[], Source]) -> PumpPlan:
+        in_transaction, sharing = transactions.wrap_in_transaction(declaration, transaction, using, call, source)
+        full_call = log.each(observe(in_transaction))
+        if declaration.letters_of is not None:
+            full_call = with_restore(full_call)
         if recorder is not None:
-            whole = recorder.around(whole)
+            full_call = recorder.around(full_call)
         if limiter is not None and sharing is not None:
-            whole, sharing = _limited_as_one(whole, sharing, limiter)
+            full_call, sharing = _limit_shared_transaction(full_call, sharing, limiter)
         elif limiter is not None:
-            within = limited(whole, limiter, d.batch is not None)
-            within = within if recorder is None else recorder.before_limits(within)
-            whole = by_key(within, whole) if limiter.only_named_keys else within
-        return Plan(
-            where=d.where,
+            limited_call = with_limits(full_call, limiter, declaration.batch is not None)
+            limited_call = limited_call if recorder is None else recorder.before_limits(limited_call)
+            full_call = choose_by_key(limited_call, full_call) if limiter.only_named_keys else limited_call
+        return PumpPlan(
+            where=declaration.where,
             subscription=subscription,
             capabilities=using.capabilities,
-            call=whole,
+            call=full_call,
             policy=policy,
-            workers=d.workers,
-            batch=Batch(d.commit.count) if d.commit else d.batch,
-            has_middleware=has_middleware,
+            workers=declaration.workers,
+            batch=Batch(declaration.commit.count) if declaration.commit else declaration.batch,
+            has_middleware=has_user_middleware,
             transactional=is_transactional,
             sharing=sharing,
             decode=compiled.decode,
-            timeout=d.timeout,
-            max_age=d.max_age,
-            expired=None if is_relay else d.expired,
-            prefetch=d.prefetch,
-            max_bytes=d.max_bytes,
-            held=d.held,
-            retries_hold_key=d.retries_hold_key,
+            timeout=declaration.timeout,
+            max_age=declaration.max_age,
+            expired=None if is_relay else declaration.expired,
+            prefetch=declaration.prefetch,
+            max_bytes=declaration.max_bytes,
+            held=declaration.held,
+            retries_hold_key=declaration.retries_hold_key,
             stores_attempts=stores_attempts,
             limiter=limiter,
             recorder=recorder,
             streak=streak,
             watches=[] if is_relay else watches,
-            dead_letter=putting_aside(subscription, partial(app.connection, d.broker)),
+            dead_letter=dead_letter_publisher(subscription, partial(app.connection, declaration.broker)),
             reachability=path.reachability,
         )
 
     return make_plan, durations
 
 
-def _limited_as_one(call: Call, sharing: Sharing, limiter: Limiter) -> tuple[Call, Sharing]:
-    """Let a shared transaction wait for a worker of its template before it begins, and never while it has locks."""
-    alone = limited(call, limiter, batch=False)
+def _limit_shared_transaction(call: Call, sharing: CommitSharing, limiter: Limiter) -> tuple[Call, CommitSharing]:
+    """Apply the limiter to a shared transaction as a whole, and to each message that runs outside of one.
 
-    def choose(message: Delivery) -> Awaitable[object]:
-        return alone(message) if message.unit is None else call(message)
+    The transaction then waits for a worker of its template before it begins, and never while it has locks.
+    """
+    limited_call = with_limits(call, limiter, batch=False)
 
-    return choose, Sharing(sharing.within, lambda each: limited(sharing.transaction(each), limiter, batch=True))
+    def call_with_limit(message: Delivery) -> Awaitable[object]:
+        return limited_call(message) if message.unit is None else call(message)
+
+    return call_with_limit, CommitSharing(
+        sharing.within, lambda per_message: with_limits(sharing.transaction(per_message), limiter, batch=True)
+    )
 
 
 def _add_recorder(
-    layers: list[Middleware], d: Declaration, using: UsingSubscriber, handlers: Sequence[Handler], keeper: Keeper
+    layers: list[Middleware],
+    declaration: Declaration,
+    using: UsingSubscriber,
+    handlers: Sequence[Handler],
+    keeper: JobMonitor,
 ) -> JobRecorder:
     """Return the recorder of a subscriber's jobs, and insert its steps into `layers`."""
     # An inbox without a transaction marks a message before its settlement, so the result is stored before that.
-    inside_inbox = [n for n, one in enumerate(using.middleware, 1) if isinstance(one, Inbox) and not using.store]
+    inbox_positions = [
+        position for position, layer in enumerate(using.middleware, 1) if isinstance(layer, Inbox) and not using.store
+    ]
     publishes = any(handler.declaration.publishes is not None for handler in handlers)
-    recorder = JobRecorder(keeper, using, bool(inside_inbox), publishes=publishes)
-    if d.batch is None:
-        layers.insert(max(inside_inbox, default=0), recorder.keep_result)
-    if using.store or inside_inbox:
+    recorder = JobRecorder(keeper, using, bool(inbox_positions), publishes=publishes)
+    if declaration.batch is None:
+        layers.insert(max(inbox_positions, default=0), recorder.keep_result)
+    if using.store or inbox_positions:
         layers.insert(0, recorder.store_success)
     return recorder
 
 
-def _composed(call: Call, layers: list[Middleware], d: Declaration, compiled: Compiled, has_middleware: bool) -> Call:
-    if d.batch is None:
+def _apply_middleware(
+    call: Call, layers: list[Middleware], declaration: Declaration, compiled: Compiled, has_user_middleware: bool
+) -> Call:
+    if declaration.batch is None:
         return compose(call, layers)
     if compiled.components or compiled.provided is not None:
-        call = noting_batch(call, has_middleware)
+        call = with_batch_recorded(call, has_user_middleware)
     return compose_batch(call, layers)
 
 
-def _with_second_look(call: Call, handlers: Sequence[Handler]) -> Call:
+def _with_lease_check(call: Call, handlers: Sequence[Handler]) -> Call:
     """Keep a message from its handler if this process has lost it while a layer waited."""
     for handler in handlers:
-        if not _looks_by_itself(handler):
-            handler.compiled.call_instead(looking(handler.compiled.names["_handler"]))
-    return refusable(call)
+        if not _checks_lease_itself(handler):
+            handler.compiled.call_instead(with_lease_check(handler.compiled.names["_handler"]))
+    return catch_refusals(call)
 
 
-def _looks_by_itself(handler: Handler) -> bool:
+def _checks_lease_itself(handler: Handler) -> bool:
+    """Return whether the handler's call already has that check, as it does outside the event loop or with providers."""
     return actual_place(handler.declaration) != "loop" or handler.compiled.provided is not None

@@ -1,4 +1,7 @@
-"""Makes the tables of an app's subscribers and publishers routes of their brokers."""
+"""Registers the own tables of an app's subscribers and publishers with their brokers.
+
+A *route* makes a broker store the messages for a name as rows of a user's table, and not in its standard queue table.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 
 
 def routes_of(broker: Broker | None) -> TableRoutes | None:
-    """Return the routes of a broker. None: it cannot have any."""
+    """Return the routes of a broker, or None if it cannot have any."""
     return broker.routes if isinstance(broker, RoutesTables) else None
 
 

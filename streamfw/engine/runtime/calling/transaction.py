@@ -1,4 +1,4 @@
-"""Runs handlers in a transaction that also settles their message."""
+"""The layer that runs a handler in a transaction, which may also settle its message."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import msgspec
 
 from streamfw.broker import Delivery, UnitOfWork
 from streamfw.brokerkit.store.conflicts import is_conflict
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.sql import Lender
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused, SettleError
-from streamfw.errors.commits import error_of_handler
+from streamfw.errors.commits import as_handler_error
 from streamfw.errors.unawaited import warn_of_unused_work
 from streamfw.message import MessageBatch
 from streamfw.observe.logs import about
@@ -27,30 +27,31 @@ from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["InTransaction"]
+__all__ = ["TransactionLayer"]
 
 logger = logging.getLogger("streamfw")
-Begin: TypeAlias = Callable[[Sequence[Delivery]], AbstractAsyncContextManager[UnitOfWork]]
-TOO_OFTEN = 3  # broken transactions of one message
-CONFLICTS = 100  # the same for conflicts with other transactions
-_OWN_COMMIT = (
+BeginTransaction: TypeAlias = Callable[[Sequence[Delivery]], AbstractAsyncContextManager[UnitOfWork]]
+MAX_BROKEN_TRANSACTIONS = 3  # for one message in a row; then the handler is blamed
+MAX_CONFLICTS = 100  # the same for conflicts with other transactions
+_OWN_COMMIT_WARNING = (
     "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
     "Remove that, or use a savepoint"
 )
 
 
-class InTransaction:
+class TransactionLayer:
     """Runs `inner` in the transaction that `begin` returns for some deliveries.
 
-    If the verdict keeps the writes, the transaction commits, and the result is `after`. Otherwise the result of `inner`
-    is passed on after a rollback. The steps of `after_commit` run when the transaction has been left. For `marks`,
-    `lender` and `shared`, see `Terms`. `chains`: see `UnitOfWork.following`.
+    If the verdict keeps the writes, the transaction commits, and the result is `commit_outcome`. Otherwise the result
+    of `inner` is passed on after a rollback. The steps of `after_commit` run when the transaction has been left. For
+    `marks`, `lender` and `shared`, see `Terms`. With `chains`, a commit may begin the transaction of the worker's next
+    message; see `UnitOfWork.following`.
 
     Only errors that the handler raised or caused are failures of the message:
 
     - If the transaction cannot be opened, the handler does not run. The outcome is `NotBegun`. The message is retried
-      after a pause, and no attempt is counted, however long the server is away. The wait for a transaction does not
-      count for the handler's timeout.
+      after a delay, and no attempt is counted, however long the server is unreachable. The wait for a transaction does
+      not count for the handler's timeout.
     - If the connection breaks, the message is handled again, and no attempt is counted. If the transaction was
       committed after all, the retry finds that the message is gone.
     - The same holds after a serialization failure, and after a cached statement was outdated by a migration.
@@ -60,8 +61,8 @@ class InTransaction:
     def __init__(
         self,
         inner: Call,
-        begin: Begin,
-        after: Outcome,
+        begin: BeginTransaction,
+        commit_outcome: Outcome,
         marks: Callable[[Sequence[Delivery], Steps | None], object] | None = None,
         lender: Lender | None = None,
         shared: bool = False,
@@ -70,25 +71,25 @@ class InTransaction:
     ) -> None:
         self._inner = inner
         self._begin = begin
-        self._after = after
+        self._commit_outcome = commit_outcome
         self._marks = marks
         self._lender = lender
         self._shared = shared
         self._chains = chains
         self._where = where
-        self._broken = _Broken(TOO_OFTEN)
-        self._conflicts = _Broken(CONFLICTS)
-        self._warn_of_own_commit = cache(partial(logger.warning, _OWN_COMMIT, where))
+        self._breaks = _FailureCounter(MAX_BROKEN_TRANSACTIONS)
+        self._conflicts = _FailureCounter(MAX_CONFLICTS)
+        self._warn_of_own_commit = cache(partial(logger.warning, _OWN_COMMIT_WARNING, where))
 
-    async def call(self, given: Delivery | MessageBatch) -> object:
-        """Return the result of the call."""
-        if given.unit is not None:  # a shared transaction, which its worker ends
-            return await self._result(given)
-        run = _Run(SLOT.get(), cast("Sequence[Delivery]", messages_of(given)), Steps())
+    async def call(self, message: Delivery | MessageBatch) -> object:
+        """Run the handler of a message or a batch in a transaction, and return its result or outcome."""
+        if message.unit is not None:  # a shared transaction, which its worker ends
+            return await self._call_handler(message)
+        run = _TransactionRun(CURRENT_WORKER.get(), cast("Sequence[Delivery]", messages_of(message)), Steps())
         try:
-            return await self._transact(run, given)
+            return await self._run_in_transaction(run, message)
         except Exception as error:
-            outcome = self._instead_of(run, error)
+            outcome = self._outcome_for_error(run, error)
             if outcome is None:
                 raise
             return outcome
@@ -96,47 +97,50 @@ class InTransaction:
             run.failure = None  # no cycle through this frame
             run.steps.committed = run.committed
             if run.steps.waiting:
-                await run.steps.run(run.slot.restart if self._shared and run.committed else None)
+                await run.steps.run(run.worker.restart_clock if self._shared and run.committed else None)
 
-    async def _transact(self, run: _Run, given: Delivery | MessageBatch) -> object:
-        slot = run.slot
-        slot.wait()
-        async with self._transaction(run) as unit:
+    async def _run_in_transaction(self, run: _TransactionRun, message: Delivery | MessageBatch) -> object:
+        """Begin a transaction, call the handler, and commit if its writes are kept."""
+        worker = run.worker
+        worker.stop_clock()
+        async with self._new_transaction(run) as unit:
             run.unit = unit
-            if slot.deadline and slot.waited_too_long():
+            if worker.deadline and worker.is_past_deadline():
                 return NotYet(0.0)
-            slot.begin(in_thread=False)
+            worker.start_clock(in_thread=False)
             own_steps = len(run.steps.waiting)  # those of `marks`, which never suspend
-            result = await self._call_inside(run, unit, given)
+            result = await self._call_inside(run, unit, message)
             if result is not ACK:
                 return result  # leaving without finish rolls back
-            slot.commit()
+            worker.mark_committing()
             if self._chains and len(run.steps.waiting) == own_steps and run.deliveries[0].lane is None:
-                self._name_following(slot, unit)
+                self._chain_next_message(worker, unit)
             await unit.finish(ACK)
         if run.failure is not None:  # the transaction has swallowed it
             raise run.failure
         run.committed = True  # some transactions commit only when they are left
-        return self._after
+        return self._commit_outcome
 
-    def _name_following(self, slot: Slot, unit: UnitOfWork) -> None:
+    def _chain_next_message(self, worker: WorkerState, unit: UnitOfWork) -> None:
         """Let the commit begin the next transaction. With an inbox, that saves a round trip only with its marks."""
         if self._marks is None:
-            unit.following = slot.pool.reserve(slot)
-        elif unit.terms.marks is not None and (following := slot.pool.reserve(slot)) is not None:
+            unit.following = worker.pool.reserve(worker)
+        elif unit.terms.marks is not None and (following := worker.pool.reserve(worker)) is not None:
             unit.following_marks = self._marks((following,), None)
             if unit.following_marks is not None:
                 unit.following = following
 
-    def _transaction(self, run: _Run) -> AbstractAsyncContextManager[UnitOfWork]:
+    def _new_transaction(self, run: _TransactionRun) -> AbstractAsyncContextManager[UnitOfWork]:
+        """Return the transaction for a run, with its `Terms`. It begins when it is entered."""
         transaction = self._begin(run.deliveries)
         if (self._marks or self._lender or self._shared) and isinstance(transaction, UnitOfWork):
             marks = None if self._marks is None else self._marks(run.deliveries, run.steps)
             transaction.terms = Terms(marks, self._lender, self._shared)
         return transaction
 
-    async def _call_inside(self, run: _Run, unit: UnitOfWork, given: Delivery | MessageBatch) -> object:
-        given.unit = unit
+    async def _call_inside(self, run: _TransactionRun, unit: UnitOfWork, message: Delivery | MessageBatch) -> object:
+        """Call the handler with `unit` as its current transaction. Record what it raises in the run."""
+        message.unit = unit
         unit._subscriber = self._where
         if unit.watch is not None:
             unit.watch.steps = run.steps.waiting
@@ -144,36 +148,39 @@ class InTransaction:
         unit_token = CURRENT_UNIT.set(unit)
         steps_token = CURRENT_STEPS.set(run.steps)
         try:
-            return await self._result(given)
+            return await self._call_handler(message)
         except BaseException as error:
             run.failure = error
             raise
         finally:
-            given.unit = None
+            message.unit = None
             CURRENT_UNIT.reset(unit_token)
             CURRENT_STEPS.reset(steps_token)
 
-    async def _result(self, given: Delivery | MessageBatch) -> object:
-        """Return `ACK` if the writes are kept. A caught error is raised again, because a conflict may be its cause."""
+    async def _call_handler(self, message: Delivery | MessageBatch) -> object:
+        """Call the handler. Return `ACK` if its writes are kept, and otherwise its result.
+
+        An error that was caught and returned is raised again, because a conflict may be its cause.
+        """
         try:
-            result = await self._inner(given)
+            result = await self._inner(message)
         except DELIBERATE as raised:
             result = raised
         if result is None:
             return ACK
-        if keeps_writes(given, result):
+        if keeps_writes(message, result):
             warn_of_unused_work(result)
             return ACK
         if isinstance(result, Exception) and not isinstance(result, Outcome) and result.__traceback__ is not None:
             raise result
         return result
 
-    def _instead_of(self, run: _Run, error: Exception) -> Outcome | None:
+    def _outcome_for_error(self, run: _TransactionRun, error: Exception) -> Outcome | None:
         """Return the outcome after an error that is no failure of the messages, and otherwise None."""
         if isinstance(error, SettleError) and error is not run.failure:
             logger.warning("%s; its transaction was rolled back", error, extra=about(error.delivery))
             error.delivery.lost = True
-            return RELEASE  # the other messages of a batch are still ours
+            return RELEASE  # the other messages of a batch still belong to this process
         if self._shared:  # its messages run again anyway
             return None
         if is_conflict(error):
@@ -183,29 +190,31 @@ class InTransaction:
         if run.unit is None:
             return NotBegun(error)
         if error.of_data:
-            own = error_of_handler(error, run.unit.loan.own_error if run.unit.loan else None)
-            raise own from own.__cause__
+            handler_error = as_handler_error(error, run.unit.loan.own_error if run.unit.loan else None)
+            raise handler_error from handler_error.__cause__
         if not error.transient or isinstance(error, BrokerRefused):  # an unknown refusal is both
             return None
         return self._after_break(run.deliveries[0], error)
 
     def _after_conflict(self, first: Delivery) -> Outcome | None:
-        if self._conflicts.again(first.message_id):
+        """Return `RELEASE` to repeat a transaction after a conflict, or None if that has happened too often."""
+        if self._conflicts.add_and_check(first.message_id):
             return None
         logger.debug("a transaction is repeated after a conflict", extra=about(first))
         return RELEASE
 
     def _after_break(self, first: Delivery, error: BrokerError) -> Outcome | None:
+        """Return `RELEASE` to repeat a transaction whose connection broke, or None if that has happened too often."""
         logger.warning("the transaction of message %s broke: %s", one_line(first.message_id), error, extra=about(first))
-        if self._broken.again(first.message_id):
+        if self._breaks.add_and_check(first.message_id):
             return None  # so often in a row that the handler must be the cause
         return RELEASE
 
 
-class _Run(msgspec.Struct):
-    """One transaction. `unit` is None until it has begun. `failure`: what the handler has raised."""
+class _TransactionRun(msgspec.Struct):
+    """The state of one transaction. `unit` is None until it has begun. `failure`: what the handler has raised."""
 
-    slot: Slot
+    worker: WorkerState
     deliveries: Sequence[Delivery]
     steps: Steps
     unit: UnitOfWork | None = None
@@ -213,19 +222,19 @@ class _Run(msgspec.Struct):
     committed: bool = False
 
 
-class _Broken:
-    """Counts consecutive broken transactions per message."""
+class _FailureCounter:
+    """Counts consecutive failed transactions per message, up to `limit`."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._counts: dict[str, int] = {}
 
-    def again(self, message_id: str) -> bool:
-        """Count one. Return whether there were too many to blame the server."""
+    def add_and_check(self, message_id: str) -> bool:
+        """Count a failure. Return whether there were too many to blame the server, and start again from 0 if so."""
         if len(self._counts) > 1000:  # a server outage breaks many, once each
             self._counts.clear()
         count = self._counts.get(message_id, 0) + 1
-        if count >= self._most:
+        if count >= self._limit:
             self._counts.pop(message_id, None)
             return True
         self._counts[message_id] = count

@@ -1,4 +1,4 @@
-"""Connects to brokers that may be away when the app starts, because a store takes their messages meanwhile.
+"""Connects to brokers that may be unreachable when the app starts, because a store takes their messages meanwhile.
 
 As at any start, nothing is published to such a broker before the app's own groups exist there. Only the lifespan can,
 because it comes before the subscribers.
@@ -18,48 +18,56 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerUnavailable
 
-from .reachability import Arrival, Reachability
+from .reachability import Reachability, StartupGate
 
 logger = logging.getLogger("streamfw")
 
 
 class LateBrokers:
-    """Adds to `connections`. `join` starts the subscribers of a broker that comes after the start. `failed` is called
-    with an error that retrying cannot solve. `wait`: the seconds that a publish waits for its broker."""
+    """Connects to brokers in the background, and lets publishes to them wait meanwhile.
+
+    - `connections`: the app's connections by name. Each new one is added.
+    - `join`: starts the subscribers of a broker that comes after the start.
+    - `on_failure`: called with an error that retrying cannot solve.
+    - `wait`: the seconds that a publish waits for its broker.
+    """
 
     def __init__(
         self,
         connections: dict[str, Connection],
         join: Callable[[str], Awaitable[None]],
-        failed: Callable[[BaseException], None],
+        on_failure: Callable[[BaseException], None],
         wait: float | None = None,
     ) -> None:
-        self._wait = wait
-        self._states: dict[str, Reachability] = {}
+        self._publish_wait_seconds = wait
+        self._reachabilities: dict[str, Reachability] = {}  # by the broker's name, as are the other mappings
         self._connections = connections
         self._join = join
-        self._failed = failed
+        self._on_failure = on_failure
         self._troubles: dict[str, Trouble] = {}
-        self._connecting: dict[str, asyncio.Task[None]] = {}
-        self._is_joining = False
+        self._connecting: dict[str, asyncio.Task[None]] = {}  # the tasks that try to connect, also the finished ones
+        self._is_joining = False  # the app has started without some broker, whose subscribers start later
         self._tasks = Supervisor()
 
     async def connect(
         self,
         name: str,
-        what: str,
+        description: str,
         connect: Callable[[], Awaitable[Connection]],
         reachability: Reachability,
         deadline: float | None,
     ) -> None:
-        """Wait for the first try, at most for half of the time until `deadline`, and go on in the background."""
+        """Start to connect to a broker, and go on trying in the background.
+
+        Wait for the first try, but at most for half of the time until `deadline`.
+        """
         loop = asyncio.get_running_loop()
-        trouble = Trouble(logger, f"connecting to {what}")
+        trouble = Trouble(logger, f"connecting to {description}")
         self._troubles[name] = trouble
-        away: asyncio.Future[None] = loop.create_future()
-        self._states[name] = reachability
-        reachability.arrival = None  # of an earlier run
-        self._hold(name)
+        first_try_failed: asyncio.Future[None] = loop.create_future()
+        self._reachabilities[name] = reachability
+        reachability.startup_gate = None  # of an earlier run
+        self._block_publishes(name)
 
         async def keep_trying() -> None:
             for tries in itertools.count():
@@ -70,76 +78,85 @@ class LateBrokers:
                     if not error.transient:
                         raise
                     trouble.failed(error)
-                    reachability.publish_failed(error)
+                    reachability.record_publish_error(error)
                 if not tries:
-                    away.set_result(None)
+                    first_try_failed.set_result(None)
                 await asyncio.sleep(min(backoff(tries), 5.0))
             trouble.worked()
-            reachability.publish_worked()
+            reachability.record_publish_success()
 
-        task = self._tasks.call(f"connecting to {what}", keep_trying())
+        task = self._tasks.call(f"connecting to {description}", keep_trying())
         self._connecting[name] = task
-        task.add_done_callback(lambda _: None if self._is_joining else self._release(name))
+        task.add_done_callback(lambda _: None if self._is_joining else self._unblock_publishes(name))
         seconds = None if deadline is None else max(0.0, deadline - loop.time()) / 2
-        await asyncio.wait([task, away], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([task, first_try_failed], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             task.result()
 
-    def _hold(self, name: str) -> None:
-        self._states[name].arrival = self._states[name].arrival or Arrival(partial(self._reason, name), self._wait)
+    def _block_publishes(self, name: str) -> None:
+        """Let publishes to a broker wait, unless they do already."""
+        self._reachabilities[name].startup_gate = self._reachabilities[name].startup_gate or StartupGate(
+            partial(self._describe_wait, name), self._publish_wait_seconds
+        )
 
-    def _release(self, name: str) -> None:
-        if (arrival := self._states[name].arrival) is not None:
-            self._states[name].arrival = None
-            arrival.over.set()
+    def _unblock_publishes(self, name: str) -> None:
+        if (arrival := self._reachabilities[name].startup_gate) is not None:
+            self._reachabilities[name].startup_gate = None
+            arrival.wait_over.set()
 
-    def _reason(self, name: str) -> str:
+    def _describe_wait(self, name: str) -> str:
+        """Return why nothing can be published to a broker yet."""
         if name in self._connections:
             return f"broker {name!r} has answered, but its subscribers have not started yet"
         return self._troubles[name].text or f"broker {name!r} has not answered yet"
 
-    def raise_if_away(self, name: str) -> None:
-        """Raise the reason why a broker has no connection, if it is one of these."""
+    def raise_if_unreachable(self, name: str) -> None:
+        """Raise the reason why a broker has no connection, if this object connects to it."""
         if (task := self._connecting.get(name)) is not None:
             if task.done() and not task.cancelled():
                 task.result()
-            raise BrokerUnavailable(self._reason(name))
+            raise BrokerUnavailable(self._describe_wait(name))
 
     async def wait_for_all(self, deadline: float | None) -> bool:
-        """Wait for the brokers that are away. Return whether there was one, and all have come before `deadline`."""
-        away = [task for task in self._connecting.values() if not task.done()]
-        if not away:
+        """Wait for the brokers that are unreachable.
+
+        Return whether there was one, and all have come before `deadline`.
+        """
+        connecting = [task for task in self._connecting.values() if not task.done()]
+        if not connecting:
             return False
         logger.warning("the app's lifespan needs a broker that is away, so the start waits for that broker")
         seconds = None if deadline is None else max(0.0, deadline - asyncio.get_running_loop().time())
-        _, pending = await asyncio.wait(away, timeout=seconds)
+        _, pending = await asyncio.wait(connecting, timeout=seconds)
         return not pending
 
-    def started(self, connected: Collection[str]) -> None:
-        """Note that the app has started with the subscribers of these brokers."""
+    def on_app_started(self, connected: Collection[str]) -> None:
+        """Record that the app has started with the subscribers of the `connected` brokers. The others join later."""
         for name in self._connecting:
             if name in connected:
-                self._release(name)
+                self._unblock_publishes(name)
             else:
-                self._hold(name)
+                self._block_publishes(name)
                 self._is_joining = True
-                self._tasks.spawn(f"joining broker {name!r}", self._follow(name))
+                self._tasks.spawn(f"joining broker {name!r}", self._join_when_connected(name))
 
-    async def _follow(self, name: str) -> None:
+    async def _join_when_connected(self, name: str) -> None:
+        """Wait for the connection to a broker, start its subscribers, and then let publishes through."""
         try:
             await self._connecting[name]
             await self._join(name)
-            self._release(name)
+            self._unblock_publishes(name)
         except Exception as error:  # it would have ended the start
-            self._give_up(name)
-            self._failed(error)
+            self._fail_publishes(name)
+            self._on_failure(error)
 
-    def _give_up(self, name: str) -> None:
-        if (arrival := self._states[name].arrival) is not None:
-            arrival.over.set()
+    def _fail_publishes(self, name: str) -> None:
+        """End the wait of the publishes to a broker, which still counts as unreachable."""
+        if (arrival := self._reachabilities[name].startup_gate) is not None:
+            arrival.wait_over.set()
 
     async def stop(self) -> None:
-        """Give up the brokers that are still away."""
-        for name in self._states:
-            self._give_up(name)
+        """Give up the brokers that are still unreachable."""
+        for name in self._reachabilities:
+            self._fail_publishes(name)
         await self._tasks.cancel()

@@ -1,6 +1,6 @@
 """The reachability of a broker, as an app's subscribers and publishers see it.
 
-Each of them retries with growing pauses of up to 30 seconds. After an outage, the first success ends the pauses of all
+Each of them retries with a backoff of up to 30 seconds. After an outage, the first success ends the waits of all
 others. So the whole app works again soon after the server does.
 """
 
@@ -16,91 +16,99 @@ from streamfw.broker import Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import Blocked, BrokerError, BrokerUnavailable, OutcomeUnknown, Unavailable
 
-__all__ = ["Arrival", "Reachability"]
+__all__ = ["Reachability", "StartupGate"]
 
-PATIENCE = 5.0  # seconds of failing publishes until the broker is unhealthy
-FORGET = 60.0  # seconds until an old failure is ignored
-WAKE_EVERY = 1.0  # shortest time between two wakes in seconds, for a source that breaks at once
+UNHEALTHY_AFTER_SECONDS = 5.0  # seconds of failing publishes
+FORGET_AFTER_SECONDS = 60.0  # seconds until an old failure is ignored
+MIN_WAKE_INTERVAL = 1.0  # seconds between two wakes, for a source that breaks again at once
 
 
 class Reachability:
-    """The state of one broker. Times are by `clock`, in seconds."""
+    """Tracks whether one broker can be reached and accepts publishes. Times are by `clock`, in seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._waiting: set[Signal] = set()
-        self._woke = -math.inf
-        self._since = 0.0
-        self._last = 0.0
+        self._backoff_signals: set[Signal] = set()  # of the callers that are in `back_off`
+        self._woken_at = -math.inf
+        self._failing_since = 0.0
+        self._last_failed_at = 0.0
         self._is_back = False  # the broker was reached after the last failed publish
-        self.refusal: BaseException | None = None  # of the last publish, if it failed
-        self.arrival: Arrival | None = None  # until a broker that was away at the start is ready
+        self.publish_error: BaseException | None = None  # of the last publish, if it failed
+        self.startup_gate: StartupGate | None = None  # set until a broker that was unreachable at the start is ready
 
-    async def pause(self, signal: Signal, seconds: float) -> None:
+    async def back_off(self, signal: Signal, seconds: float) -> None:
         """Wait until `signal` is set, the broker is reached, or `seconds` have passed."""
-        self._waiting.add(signal)
+        self._backoff_signals.add(signal)
         try:
             await signal.wait_for(seconds)
         finally:
-            self._waiting.discard(signal)
+            self._backoff_signals.discard(signal)
 
-    def works(self) -> None:
+    def record_reached(self) -> None:
         """Let all others retry at once, because the broker works again.
 
         A publish that failed in the outage no longer fails health: a process that is not ready gets no requests, and
         so may never publish again.
         """
-        if isinstance(self.refusal, Unavailable | OutcomeUnknown | BrokerUnavailable):
+        if isinstance(self.publish_error, Unavailable | OutcomeUnknown | BrokerUnavailable):
             self._is_back = True
         now = self._clock()
-        if now - self._woke >= WAKE_EVERY:
-            self._woke = now
-            for signal in self._waiting:
+        if now - self._woken_at >= MIN_WAKE_INTERVAL:
+            self._woken_at = now
+            for signal in self._backoff_signals:
                 signal.set()
 
-    def publish_failed(self, error: BaseException) -> None:
-        """Note a failed publish. Errors about the message itself are ignored."""
+    def record_publish_error(self, error: BaseException) -> None:
+        """Record a failed publish. Errors about the message itself are ignored."""
         if not isinstance(error, Unavailable | OutcomeUnknown | Blocked | BrokerError):
             return
         now = self._clock()
-        if self.refusal is None or now - self._last > FORGET:
-            self._since = now
-        self._last = now
+        if self.publish_error is None or now - self._last_failed_at > FORGET_AFTER_SECONDS:
+            self._failing_since = now
+        self._last_failed_at = now
         self._is_back = False
-        self.refusal = error
+        self.publish_error = error
 
-    def publish_worked(self) -> None:
-        """Note the first successful publish after a failure."""
-        self.refusal = None
-        self.works()
+    def record_publish_success(self) -> None:
+        """Record the first successful publish after a failure."""
+        self.publish_error = None
+        self.record_reached()
 
     def health(self) -> Health:
-        """Unhealthy if publishing has failed for some seconds, up to the last attempt."""
+        """Return the broker's health.
+
+        It is unhealthy if publishing has failed for some seconds, up to the last attempt.
+        """
         now = self._clock()
-        if self.refusal is None or self._is_back or now - self._since < PATIENCE or now - self._last > FORGET:
+        if (
+            self.publish_error is None
+            or self._is_back
+            or now - self._failing_since < UNHEALTHY_AFTER_SECONDS
+            or now - self._last_failed_at > FORGET_AFTER_SECONDS
+        ):
             return Health(True)
-        return Health(False, f"publishing has failed for {now - self._since:.0f} s: {self.refusal}")
+        return Health(False, f"publishing has failed for {now - self._failing_since:.0f} s: {self.publish_error}")
 
 
-class Arrival:
-    """Holds publishes back while a broker has been away since the app's start.
+class StartupGate:
+    """Holds publishes back while a broker has been unreachable since the app's start.
 
-    `over` is set when publishes need not wait any more. `seconds`: how long each may wait, or None.
+    `wait_over` is set when publishes need not wait any more. `seconds`: how long each may wait, or None.
     """
 
     def __init__(self, reason: Callable[[], str], seconds: float | None) -> None:
-        self.over = asyncio.Event()
+        self.wait_over = asyncio.Event()
         self._reason = reason
         self._seconds = seconds
 
     async def wait(self, at_most: float | None = None) -> float:
         """Wait for the broker, and return the seconds that have passed. Returns also if it does not come."""
         clock = asyncio.get_running_loop().time
-        began = clock()
+        started_at = clock()
         with suppress(TimeoutError):
             async with asyncio.timeout(self._seconds), asyncio.timeout(at_most):
-                await self.over.wait()
-        return clock() - began
+                await self.wait_over.wait()
+        return clock() - started_at
 
     def error(self) -> BrokerUnavailable:
         """Return the reason why nothing can be published yet."""

@@ -1,21 +1,24 @@
-"""Fetches deliveries for the workers, and adapts the prefetch to the speed of the handlers."""
+"""Fetches deliveries for the workers, adapts the prefetch to the speed of the handlers, and reopens a failed source.
+
+This is the first step of a pump. `FetchBudget` decides how many messages each fetch may bring.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 
-from streamfw.engine.runtime.flow import Flow
+from streamfw.engine.runtime.flow import OutcomeDispatcher
 from streamfw.engine.runtime.holding.handover import Handover
-from streamfw.engine.runtime.state.life import Life
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.state.life import Lifecycle
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.errors import BrokerClosed, BrokerError
 
-from .reopener import Reopener
-from .surplus import Surplus
+from .reopener import SourceReopener
+from .surplus import PrefetchRelease
 
-TICK = 1.0  # seconds between two adaptations of the prefetch
-SOON = 0.2  # seconds after a large fetch until an extra adaptation, which notices slow handlers early
+TICK_SECONDS = 1.0  # seconds between two adaptations of the prefetch
+EARLY_CHECK_SECONDS = 0.2  # seconds after a large fetch until an extra adaptation, which notices slow handlers early
 
 
 class Fetcher:
@@ -25,133 +28,148 @@ class Fetcher:
     """
 
     def __init__(
-        self, plan: Plan, life: Life, flow: Flow, surplus: Surplus, reopener: Reopener, handover: Handover
+        self,
+        plan: PumpPlan,
+        lifecycle: Lifecycle,
+        dispatcher: OutcomeDispatcher,
+        prefetch_release: PrefetchRelease,
+        reopener: SourceReopener,
+        handover: Handover,
     ) -> None:
         self._plan = plan
-        self._life = life
-        self._flow = flow
-        self._surplus = surplus
+        self._lifecycle = lifecycle
+        self._dispatcher = dispatcher
+        self._prefetch_release = prefetch_release
         self._reopener = reopener
         self._handover = handover
-        self._room = flow.room
-        self._pool = flow.worker_pool
-        self._counters = flow.counters
+        self._budget = dispatcher.budget
+        self._pool = dispatcher.worker_pool
+        self._counters = dispatcher.counters
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
-        self._starved = False  # Retries wait, and workers were idle until the current fetch returned.
-        self._ticker: asyncio.TimerHandle | None = None
-        self._soon: asyncio.TimerHandle | None = None
+        self._was_starved = False  # Retries wait, and workers were idle until the current fetch returned.
+        self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
+        self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
 
     async def run(self) -> None:
-        """Fetch whenever there is room, until the pump stops. Raises a `BrokerError` that is not transient."""
-        life = self._life
-        room = self._room
+        """Fetch whenever the budget allows it, until the pump stops. Raises a `BrokerError` that is not transient."""
+        lifecycle = self._lifecycle
+        budget = self._budget
         pool = self._pool
-        surplus = self._surplus
+        prefetch_release = self._prefetch_release
         handover = self._handover
-        fetch = life.source.fetch
-        prefetch = room.prefetch
-        retries = self._flow.retries
+        fetch = lifecycle.source.fetch
+        prefetch = budget.prefetch
+        known_retries = self._dispatcher.known_retries
         workers = self._plan.workers
-        while not self._life.stopping:
-            wanted = room.wanted()
-            if not wanted:
-                await room.free.wait()
+        while not self._lifecycle.is_stopping:
+            fetch_count = budget.messages_to_fetch()
+            if not fetch_count:
+                await budget.capacity_signal.wait()
                 continue
-            if surplus.released_lanes:
-                surplus.forget_lanes()
-            room.expects_failure = False
+            if prefetch_release.released_lanes:
+                prefetch_release.forget_released_lanes()
+            budget.expects_failure = False
             try:
-                batch = await fetch(wanted, prefetch.bytes_left(room.in_flight))
+                batch = await fetch(fetch_count, prefetch.bytes_left(budget.in_flight))
             except BrokerError as error:
-                if life.stopping:
+                if lifecycle.is_stopping:
                     return
                 if not error.transient:
                     raise
                 await self._reopener.reopen(error)
-                room.expects_failure = False
+                budget.expects_failure = False
                 continue
-            if life.stopping:
+            if lifecycle.is_stopping:
                 return  # Closing the source releases the fetched messages.
             if not batch:
                 raise BrokerClosed(f"{self._plan.where}: its source was stopped by somebody else")
-            if self._ticker is None:
-                self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick)
-                handover.ticked(TICK)
-            if handover.is_unwatched:
-                handover.watch()
+            if self._tick_timer is None:
+                self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+                handover.record_tick(TICK_SECONDS)
+            if handover.needs_probing:
+                handover.start_probing()
             if watches := self._plan.watches:
                 watches[:] = [watch for watch in watches if watch(batch)]
             count = len(batch)
-            room.enter(count)
-            if retries.by_id:
+            budget.add_in_flight(count)
+            if known_retries.by_id:
                 # A fetch is slow if the broker must skip many keys that wait for a retry. A smaller fetch would be
                 # just as slow, so the prefetch must not shrink.
-                self._starved = pool.has_idle and not pool.ready
-                retries.forget([one for one in batch if not self._flow.pause_left(one)])
-            if surplus.released_lanes:
-                pool.arrive(surplus.without_overtakers(batch))
+                self._was_starved = pool.has_idle_worker and not pool.ready
+                known_retries.forget([delivery for delivery in batch if not self._dispatcher.delay_left(delivery)])
+            if prefetch_release.released_lanes:
+                pool.enqueue(prefetch_release.release_overtakers(batch))
             else:
-                pool.arrive(batch)
-            if self._flow.turns.is_owed:
-                self._flow.turns.fetched()
-            if pool.member is not None:
-                pool.member.note_fetched()
-                self._look_soon()  # The workers may be busy with other subscriptions.
+                pool.enqueue(batch)
+            if self._dispatcher.retry_queue.needs_backlog_message:
+                self._dispatcher.retry_queue.admit_fetched()
+            if pool.quota_member is not None:
+                pool.quota_member.record_fetch()
+                self._schedule_early_check()  # The workers may be busy with other subscriptions.
             if count > workers:
-                self._look_soon()
+                self._schedule_early_check()
             else:
                 # Let the handlers begin before the next fetch, which may take as long as many handler calls.
                 await asyncio.sleep(0)
-            some = batch[:: prefetch.step]
-            sizes = [len(d.body) if type(d.body) is bytes else getattr(d.body, "nbytes", 1) for d in some]
-            prefetch.saw(len(some), sum(sizes))
-            self._adapt()
-            self._starved = False
+            sample = batch[:: prefetch.sample_step]
+            sizes = [
+                len(delivery.body) if type(delivery.body) is bytes else getattr(delivery.body, "nbytes", 1)
+                for delivery in sample
+            ]
+            prefetch.record_bodies(len(sample), sum(sizes))
+            self._adapt_prefetch()
+            self._was_starved = False
 
     def stop(self) -> None:
         """Cancel the timers, and wake `run` so that it returns. The drain must have begun."""
-        for timer in (self._ticker, self._soon):
+        for timer in (self._tick_timer, self._early_timer):
             if timer is not None:
                 timer.cancel()
-        self._handover.ticked(math.inf)
-        self._room.free.set()
+        self._handover.record_tick(math.inf)
+        self._budget.capacity_signal.set()
         self._reopener.wake()
 
     def seconds_without_fetch(self) -> float:
-        """Return the seconds since a fetch last brought messages, with the precision of one `TICK`."""
+        """Return the seconds since a fetch last brought messages, with the precision of one `TICK_SECONDS`."""
         fetched, since = self._last_seen
         return self._plan.clock() - since if fetched == self._counters.fetched else 0.0
 
     def _tick(self) -> None:
-        """Adapt the prefetch once per `TICK`, as long as the pump has messages."""
-        in_flight = self._room.in_flight
-        self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick) if in_flight else None
-        self._handover.ticked(TICK if in_flight else math.inf)
+        """Adapt the prefetch once per `TICK_SECONDS`, as long as the pump has messages."""
+        in_flight = self._budget.in_flight
+        self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick) if in_flight else None
+        self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
         if self._counters.fetched != self._last_seen[0]:
             self._last_seen = self._counters.fetched, self._plan.clock()
         self._pool.postponed.prune()
-        self._adapt()
-        self._surplus.give_back_excess()
-        self._room.wake_fetcher()
+        self._adapt_prefetch()
+        self._prefetch_release.release_excess()
+        self._budget.wake_fetcher()
 
-    def _look_soon(self) -> None:
+    def _schedule_early_check(self) -> None:
         """Adapt before the next tick, because messages wait for a worker here, and other processes may be idle."""
-        if self._soon is None:
-            self._soon = asyncio.get_running_loop().call_later(SOON, self._look)
+        if self._early_timer is None:
+            self._early_timer = asyncio.get_running_loop().call_later(EARLY_CHECK_SECONDS, self._look)
 
-    def _look(self) -> None:
-        self._soon = None
-        self._adapt()
-        self._surplus.give_back_excess()
-        if self._room.gives_back and self._pool.ready and not self._life.stopping:  # The next handler may be slow.
-            self._look_soon()
+    def _look(self) -> None:  # `TestApp` recognizes this timer and `_tick` by their names
+        """Adapt the prefetch, and release the surplus.
 
-    def _adapt(self) -> None:
+        This is repeated while ready messages could still be released.
+        """
+        self._early_timer = None
+        self._adapt_prefetch()
+        self._prefetch_release.release_excess()
+        # The next handler may be slow.
+        if self._budget.can_release and self._pool.ready and not self._lifecycle.is_stopping:
+            self._schedule_early_check()
+
+    def _adapt_prefetch(self) -> None:
+        """Give the prefetch the count of finished messages, if a new measurement is due."""
         now = self._plan.clock()
         pool = self._pool
-        prefetch = self._room.prefetch
-        waiting = len(pool.ready) + len(pool.shelf or ()) + self._flow.lanes.parked
-        taken = self._counters.fetched - self._surplus.given_back - waiting
-        if prefetch.due(taken, now):
-            idle = self._starved or (pool.has_idle and not pool.ready)
-            prefetch.adapt(taken - pool.at_work, now, idle)
+        prefetch = self._budget.prefetch
+        waiting = len(pool.ready) + len(pool.paused_buffer or ()) + self._dispatcher.lanes.parked_count
+        taken = self._counters.fetched - self._prefetch_release.released_count - waiting
+        if prefetch.should_adapt(taken, now):
+            had_idle_worker = self._was_starved or (pool.has_idle_worker and not pool.ready)
+            prefetch.adapt(taken - pool.running_messages, now, had_idle_worker)

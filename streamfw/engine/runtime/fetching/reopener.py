@@ -6,29 +6,31 @@ import math
 
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
-from streamfw.engine.runtime.flow import Flow
-from streamfw.engine.runtime.holding.holds import Holds
-from streamfw.engine.runtime.state.life import Life
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.flow import OutcomeDispatcher
+from streamfw.engine.runtime.holding.holds import WorkerPauses
+from streamfw.engine.runtime.state.life import Lifecycle
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.errors import BrokerError
 
-CALM = 30.0  # seconds after which a reopened source counts as healthy
+STABLE_AFTER_SECONDS = 30.0  # seconds until a reopened source counts as healthy
 
 
-class Reopener:
-    """Reopens the source of one pump, with growing pauses.
+class SourceReopener:
+    """Reopens the source of one pump after a fetch has failed, with a backoff.
 
-    A source may open well and then fail at every fetch. So the pauses become short again only after the source has
-    delivered a message, or has worked for `CALM` seconds.
+    A source may open well and then fail at every fetch. So the delays become short again only after the source has
+    delivered a message, or has worked for `STABLE_AFTER_SECONDS` seconds.
     """
 
-    def __init__(self, plan: Plan, life: Life, flow: Flow, holds: Holds) -> None:
+    def __init__(
+        self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher, pauses: WorkerPauses
+    ) -> None:
         self._plan = plan
-        self._life = life
-        self._holds = holds
-        self._counters = flow.counters
-        self._troubles = flow.troubles
-        self._woken = Signal()
+        self._lifecycle = lifecycle
+        self._pauses = pauses
+        self._counters = dispatcher.counters
+        self._troubles = dispatcher.troubles
+        self._stop_signal = Signal()
         self._attempts = 0
         self._fetched_before = 0  # the count of fetched messages at the last reopening
         self._reopened_at = -math.inf
@@ -39,30 +41,30 @@ class Reopener:
         Raises a `BrokerError` that is not transient.
         """
         plan = self._plan
-        life = self._life
-        self._troubles.note("fetching", error)
-        if self._counters.fetched > self._fetched_before or plan.clock() - self._reopened_at > CALM:
+        lifecycle = self._lifecycle
+        self._troubles.record("fetching", error)
+        if self._counters.fetched > self._fetched_before or plan.clock() - self._reopened_at > STABLE_AFTER_SECONDS:
             self._attempts = 0
-        while not self._life.stopping:
-            await plan.reachability.pause(self._woken, backoff(self._attempts))
+        while not self._lifecycle.is_stopping:
+            await plan.reachability.back_off(self._stop_signal, backoff(self._attempts))
             self._attempts += 1
-            if life.stopping:
+            if lifecycle.is_stopping:
                 return
             try:
-                await life.source.reopen()
-            except BrokerError as again:
-                if not again.transient:
+                await lifecycle.source.reopen()
+            except BrokerError as reopen_error:
+                if not reopen_error.transient:
                     raise
-                self._troubles["fetching"] = again
+                self._troubles["fetching"] = reopen_error
                 continue
-            self._troubles.note("fetching", None)
-            plan.reachability.works()
+            self._troubles.record("fetching", None)
+            plan.reachability.record_reached()
             self._counters.reopened += 1
             self._fetched_before = self._counters.fetched
             self._reopened_at = plan.clock()
-            self._holds.purge(lambda delivery: delivery.lost)
+            self._pauses.drop_deliveries(lambda delivery: delivery.lost)
             return
 
     def wake(self) -> None:
-        """End the current pause, because the pump stops."""
-        self._woken.set()
+        """End the current backoff, because the pump stops."""
+        self._stop_signal.set()

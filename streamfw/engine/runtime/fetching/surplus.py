@@ -1,4 +1,7 @@
-"""Gives fetched messages back to the broker if another process could begin them sooner."""
+"""Releases fetched messages to the broker if another process could start them sooner.
+
+A release counts no attempt. A *lane* is the fetched deliveries of one key or partition, which run in order.
+"""
 
 from __future__ import annotations
 
@@ -6,120 +9,130 @@ from collections.abc import Hashable, Sequence
 from typing import Final
 
 from streamfw.broker import Delivery, Source
-from streamfw.engine.runtime.flow import REST, Flow
-from streamfw.engine.runtime.state.life import Life
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.flow import NOT_BEGUN_DELAY_RANGE, OutcomeDispatcher
+from streamfw.engine.runtime.state.life import Lifecycle
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.outcome import RELEASE
 
-from .stranded import Stranded
+from .stranded import StartFailureBreaker
 
-REMEMBERED: Final = 10_000  # released messages with a turn; another process may have ended them
+MAX_RELEASED_RETRIES: Final = 10_000  # the most ids to remember; another process may have settled these messages
 
 
-class Surplus:
-    """Releases deliveries whose handlers have not begun. `given_back` counts them.
+class PrefetchRelease:
+    """Releases deliveries whose handlers have not started.
 
-    A message with a turn (see `RetryLine`), such as a due retry, is released only once, so that an idle process can
-    take it. If the message comes back to this process, it stays from then on. Otherwise the source would deliver the
-    same failing messages again and again, before its backlog. If the broker does not store attempts, such a message
-    always stays, because its count would begin again.
+    A message with priority (`Delivery.has_turn`, see `RetryQueue`), such as a due retry, is released only once, so that
+    an idle process can take it. If the message comes back to this process, it stays from then on. Otherwise the source
+    would deliver the same failing messages again and again, before its backlog. If the broker does not store attempts,
+    such a message always stays, because its count would start again.
 
-    With an order, a later message must not overtake a released message of its key. So no fetch begins until the release
-    is settled. A fetch that is already under way may bring such messages, and these are released as well. For that,
-    `released_lanes` holds the lanes that were released since the current fetch began.
+    With an order, a later message must not overtake a released message of its key. So no fetch starts until the release
+    is settled. A fetch that is already under way may bring such messages, and these are released as well.
     """
 
-    def __init__(self, plan: Plan, life: Life, flow: Flow) -> None:
+    def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher) -> None:
         self._plan = plan
-        self._life = life
-        self._flow = flow
-        self._pool = flow.worker_pool
-        self._room = flow.room
-        self.given_back = 0
-        self.released_lanes: set[Hashable] = set()
-        self._offered: set[str] = set()  # the ids of the messages that were released although they had a turn
-        self._stranded = Stranded(plan, life, flow, self._give_back_stranded)
+        self._lifecycle = lifecycle
+        self._dispatcher = dispatcher
+        self._pool = dispatcher.worker_pool
+        self._budget = dispatcher.budget
+        self.released_count = 0
+        self.released_lanes: set[Hashable] = set()  # the lanes that were released since the current fetch started
+        # The ids of the messages that were released although they had priority.
+        self._released_retries: set[str] = set()
+        self._breaker = StartFailureBreaker(plan, lifecycle, dispatcher, self._release_for_breaker)
 
-    def give_back_excess(self) -> None:
-        """Release the messages that will not begin soon, because the handlers are slower than expected, or
-        because none can begin."""
-        self._stranded.look()
-        ready = len(self._pool.ready)
-        surplus = self._room.prefetch.surplus(ready)
-        member = self._room.member
-        if member is None:
-            self._give_last_back(surplus)
+    def release_excess(self) -> None:
+        """Release the messages that will not start soon, because the handlers are slow, or because none can start."""
+        self._breaker.check()
+        ready_count = len(self._pool.ready)
+        surplus = self._budget.prefetch.surplus(ready_count)
+        quota_member = self._budget.quota_member
+        if quota_member is None:
+            self._release_last(surplus)
             return
-        excess = member.excess(surplus)
-        self._give_last_back(excess)
-        member.must_keep_ready = len(self._pool.ready) > ready - excess
-        member.review_soon()
+        excess = quota_member.messages_to_release(surplus)
+        self._release_last(excess)
+        quota_member.must_keep_ready = len(self._pool.ready) > ready_count - excess
+        quota_member.review_soon()
 
-    def give_back_unbegun(self) -> None:
-        """See `PumpControl.give_back_unbegun`."""
-        if self._plan.prefetch is None and not self._pool.has_idle:
-            self._give_last_back(len(self._pool.ready))
+    def release_unstarted(self) -> None:
+        """Release the ready messages if no worker is idle, unless the subscriber sets ``prefetch=``.
 
-    def give_back_shelf(self) -> None:
-        """Release the messages of a held pump, except those behind a key that runs or waits for a retry."""
-        self._offered.clear()  # No message gets its turn during a pause.
-        self._pool.unhold()
-        self._give_last_back(len(self._pool.ready))
-        self._pool.hold()
+        Implements `PumpControl.give_back_unbegun`.
+        """
+        if self._plan.prefetch is None and not self._pool.has_idle_worker:
+            self._release_last(len(self._pool.ready))
 
-    def _give_back_stranded(self) -> None:
-        """Release the ready messages, and those that rest because they could not begin. Longer pauses stay here."""
-        lanes = self._flow.lanes
+    def release_paused(self) -> None:
+        """Release the messages of a paused pump, except those behind a key that runs or waits for a retry."""
+        self._released_retries.clear()  # No retry has priority during a pause.
+        self._pool.resume()
+        self._release_last(len(self._pool.ready))
+        self._pool.pause()
 
-        def rests(delivery: Delivery) -> bool:
+    def _release_for_breaker(self) -> None:
+        """Release the ready messages, and those that wait because they could not start. Longer delays stay here."""
+        lanes = self._dispatcher.lanes
+
+        def failed_to_start(delivery: Delivery) -> bool:
             return (
-                id(delivery) in lanes.retries and lanes.pause_left(delivery) <= max(REST) and not self._stays(delivery)
+                id(delivery) in lanes.retry_ids
+                and lanes.delay_left(delivery) <= max(NOT_BEGUN_DELAY_RANGE)
+                and not self._must_stay(delivery)
             )
 
-        if self._room.gives_back:
-            self._offered.clear()
-            resting, behind = lanes.cancel(rests)
-            self._pool.front([*resting, *behind])
-            self._give_last_back(len(self._pool.ready))
+        if self._budget.can_release:
+            self._released_retries.clear()
+            delayed, behind = lanes.cancel_delays(failed_to_start)
+            self._pool.enqueue_first([*delayed, *behind])
+            self._release_last(len(self._pool.ready))
 
-    def forget_lanes(self) -> None:
-        """Forget the released lanes, because a new fetch begins."""
+    def forget_released_lanes(self) -> None:
+        """Forget the released lanes, because a new fetch starts."""
         self.released_lanes.clear()
 
-    def without_overtakers(self, batch: Sequence[Delivery]) -> list[Delivery]:
+    def release_overtakers(self, batch: Sequence[Delivery]) -> list[Delivery]:
         """Release the fetched messages that belong to a released lane, and return the others."""
-        self._give_back([one for one in batch if one.lane in self.released_lanes])
-        return [one for one in batch if one.lane not in self.released_lanes]
+        self._release([delivery for delivery in batch if delivery.lane in self.released_lanes])
+        return [delivery for delivery in batch if delivery.lane not in self.released_lanes]
 
-    def _give_last_back(self, count: int) -> None:
-        if not self._room.gives_back or self._life.stopping or not count:
+    def _release_last(self, count: int) -> None:
+        """Release the last `count` ready messages, if the source can take them. With an order, whole lanes go."""
+        if not self._budget.can_release or self._lifecycle.is_stopping or not count:
             return
         if self._plan.subscription.ordered_by:
-            self._give_back(self._pool.take_last_lanes(count, self._stays))
+            self._release(self._pool.take_last_lanes(count, self._must_stay))
         else:
-            self._give_back(self._pool.take_last(count, self._stays))
+            self._release(self._pool.take_last(count, self._must_stay))
 
-    def _stays(self, delivery: Delivery) -> bool:
+    def _must_stay(self, delivery: Delivery) -> bool:
+        """Return whether a delivery is a retry with priority that must not be released (again)."""
         if not delivery.has_turn:
             return False
-        return not self._stores_attempts() or delivery.message_id in self._offered
+        return not self._stores_attempts() or delivery.message_id in self._released_retries
 
     def _stores_attempts(self) -> bool:
-        """Whatever its broker promises, a source learns of an attempt only from a `Retry` or from `note_attempt`."""
-        takes_notes = type(self._life.source).note_attempt is not Source.note_attempt
-        return self._plan.stores_attempts and (self._plan.capabilities.retry or takes_notes)
+        """Return whether a released message keeps its count of attempts.
 
-    def _give_back(self, surplus: Sequence[Delivery]) -> None:
-        if len(self._offered) > REMEMBERED:
-            self._offered.clear()
-        self._offered.update(delivery.message_id for delivery in surplus if delivery.has_turn)
-        self.given_back += len(surplus)
-        self._flow.counters.released += sum(not delivery.lost for delivery in surplus)
-        for delivery in surplus:
+        Whatever its broker promises, a source learns of an attempt only from a `Retry` or from `Source.note_attempt`.
+        """
+        overrides_note_attempt = type(self._lifecycle.source).note_attempt is not Source.note_attempt
+        return self._plan.stores_attempts and (self._plan.capabilities.retry or overrides_note_attempt)
+
+    def _release(self, deliveries: Sequence[Delivery]) -> None:
+        """Queue the release of deliveries. If one has a lane, block fetching until that release is settled."""
+        if len(self._released_retries) > MAX_RELEASED_RETRIES:
+            self._released_retries.clear()
+        self._released_retries.update(delivery.message_id for delivery in deliveries if delivery.has_turn)
+        self.released_count += len(deliveries)
+        self._dispatcher.counters.released += sum(not delivery.lost for delivery in deliveries)
+        for delivery in deliveries:
             if delivery.lost:
-                self._flow.forget(delivery)
+                self._dispatcher.forget_lost(delivery)
                 continue
-            self._flow.settle(delivery, RELEASE)
+            self._dispatcher.queue_settlement(delivery, RELEASE)
             if delivery.lane is not None:
                 self.released_lanes.add(delivery.lane)
-                self._room.block("releasing lanes")
+                self._budget.block("releasing lanes")

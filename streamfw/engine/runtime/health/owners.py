@@ -8,11 +8,11 @@ from streamfw.broker import Health
 from streamfw.contracts.supervisor import supervisor_of
 
 
-def owner_health(owner: object, ask: Callable[[], Health]) -> Health:
-    """Return the problem of the owner's tasks, or else its own answer. Thread-safe."""
+def owner_health(owner: object, own_health: Callable[[], Health]) -> Health:
+    """Return the problem of the owner's background tasks, or else the result of `own_health`. Thread-safe."""
     if problem := supervisor_of(owner).problem():
         return Health(False, problem, "blocked")
     try:
-        return ask()
+        return own_health()
     except Exception as error:  # one part must not take the report of the others with it
         return Health(False, f"health() raised {type(error).__name__}: {error}")

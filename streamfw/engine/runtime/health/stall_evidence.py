@@ -1,6 +1,7 @@
 """The evidence that a subscriber, or a component that sends stored messages (a *sender*), is stalled.
 
-The module `stalls` collects the evidence and explains the rule.
+It is stalled if it leaves due messages untouched for no known cause. `StallMonitor` collects the evidence, and its
+module explains the rule. A *token* is any value that identifies one due message.
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
 logger = logging.getLogger("streamfw")
-BACKLOG: Final = 20  # With this many due messages and no order, every working process would get some.
+MIN_BACKLOG: Final = 20  # With this many due messages and no order, every working process would get some.
 
 
-class Stall:
+class StallEvidence:
     """Measures for how many `seconds` one subscriber or sender has left due messages untouched.
 
     `progress` returns a value that changes whenever the subscriber or sender does any work.
@@ -21,9 +22,9 @@ class Stall:
 
     def __init__(self, progress: Callable[[], Hashable]) -> None:
         self._progress = progress
-        self._seen: Hashable = None
-        self._marks: frozenset[Hashable] = frozenset()
-        self._backlog = False
+        self._last_progress: Hashable = None
+        self._due_tokens: frozenset[Hashable] = frozenset()  # of the messages that have stayed due
+        self._had_backlog = False  # at least `MIN_BACKLOG` messages were due at the last check
         self.seconds = 0.0
         self._reason: str | None = None
 
@@ -31,39 +32,39 @@ class Stall:
     def reason(self) -> str | None:
         """The description of the stall, or None. Any progress ends the stall. Thread-safe."""
         reason = self._reason
-        return reason if reason is not None and self._progress() == self._seen else None
+        return reason if reason is not None and self._progress() == self._last_progress else None
 
-    def has_moved(self) -> bool:
-        """Return whether there was progress since the last call."""
+    def check_progress(self) -> bool:
+        """Return whether there was progress since the last call, and reset the measurement if so."""
         progress = self._progress()
-        if progress == self._seen:
+        if progress == self._last_progress:
             return False
-        self.note((), 0.0)
-        self._seen = progress
+        self.record_due((), 0.0)
+        self._last_progress = progress
         return True
 
-    def note(self, marks: Collection[Hashable], waited: float, any_order: bool = False) -> None:
-        """Note which messages are due, `waited` seconds after the previous call. Each mark identifies one message.
+    def record_due(self, tokens: Collection[Hashable], waited: float, any_order: bool = False) -> None:
+        """Record which messages are due, `waited` seconds after the previous call. Each token identifies one message.
 
         `waited` is added to `seconds` if the same message was due at both calls. With `any_order`, it is also added if
-        at least `BACKLOG` messages were due at both calls, even if they were different messages.
+        at least `MIN_BACKLOG` messages were due at both calls, even if they were different messages.
         """
-        backlog = any_order and len(marks) >= BACKLOG
-        if same := self._marks.intersection(marks):
-            self._marks = frozenset(marks) if backlog else same
+        has_backlog = any_order and len(tokens) >= MIN_BACKLOG
+        if still_due := self._due_tokens.intersection(tokens):
+            self._due_tokens = frozenset(tokens) if has_backlog else still_due
             self.seconds += waited
-        elif backlog and self._backlog:
-            self._marks = frozenset(marks)
+        elif has_backlog and self._had_backlog:
+            self._due_tokens = frozenset(tokens)
             self.seconds += waited
         else:
-            self._marks = frozenset(marks)
+            self._due_tokens = frozenset(tokens)
             self.seconds = 0.0
             self._reason = None
-        self._backlog = backlog
+        self._had_backlog = has_backlog
 
-    def judge(self, where: str, timeout: float, reason: str) -> None:
+    def declare_if_overdue(self, where: str, timeout: float, reason: str) -> None:
         """Declare a stall if messages have been due for `timeout` seconds, and log the stall once."""
-        if not self._marks or self.seconds < timeout:
+        if not self._due_tokens or self.seconds < timeout:
             return
         if self._reason is None:
             logger.warning("%s: stalled: %s", where, reason)

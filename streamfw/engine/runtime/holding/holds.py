@@ -1,10 +1,13 @@
-"""Keeps the workers of a pump from beginning messages, and takes waiting deliveries away from them.
+"""Keeps the workers of a pump from starting messages, and takes waiting deliveries away from them.
 
-There are three kinds of hold. A source holds the pump while deliveries move to another process. `Solo` makes the pump
-stand aside while another subscriber handles a message that may have crashed the process. The pause of a group holds
-the pump while its last handlers run. The workers continue only when all holds have ended.
+The workers may be paused for three reasons, and continue only when none is left:
 
-During a hold, the ready messages lie on a shelf that workers do not read. So holds cost nothing per message.
+- The source pauses them (`PumpControl.hold`) while deliveries move to another process.
+- `Solo` pauses them while another subscriber handles a message that may have crashed the process.
+- An operator pauses the group. The pump is then paused while its last handlers run.
+
+During a pause, the ready messages lie in `WorkerPool.paused_buffer`, which workers do not read. So pauses cost nothing
+per message.
 """
 
 from __future__ import annotations
@@ -14,201 +17,228 @@ from collections.abc import Callable, Sequence
 
 from streamfw.broker import Delivery, Waiting
 from streamfw.brokerkit.signal import Signal
-from streamfw.engine.runtime.flow import Flow
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.flow import OutcomeDispatcher
+from streamfw.engine.runtime.state.plan import PumpPlan
 
 from .handover import Handover
 
 
-class Holds:
-    """The holds of one pump."""
+class WorkerPauses:
+    """The reasons for which the workers of one pump are paused."""
 
-    def __init__(self, plan: Plan, flow: Flow, handover: Handover) -> None:
+    def __init__(self, plan: PumpPlan, dispatcher: OutcomeDispatcher, handover: Handover) -> None:
         self._plan = plan
-        self._flow = flow
+        self._dispatcher = dispatcher
         self._handover = handover
-        self._pool = flow.worker_pool
-        self._lanes = flow.lanes
-        self._settler = flow.settler
-        self._room = flow.room
-        self._on_hold = False  # by the source
-        self._aside = False  # by `Solo`
-        self._paused = False
-        self._lost_before_handlers: dict[int, Delivery] = {}
+        self._pool = dispatcher.worker_pool
+        self._lanes = dispatcher.lanes
+        self._settler = dispatcher.settler
+        self._budget = dispatcher.budget
+        self._by_source = False  # whether the source has paused the workers
+        self._by_solo = False  # whether `Solo` has
+        self._by_operator = False  # whether the pause of the group has
+        self._lost_before_handlers: dict[int, Delivery] = {}  # by their `id`; see `_newly_lost_before_handlers`
 
-    def _stop_workers(self) -> None:
-        self._pool.hold()
+    def _pause_workers(self) -> None:
+        """Let no worker start a message, and interrupt those that wait for a limit."""
+        self._pool.pause()
         if self._plan.limiter is not None:
             self._plan.limiter.interrupt()
 
-    # -- the hold by `Solo`
+    # -- the pause by `Solo`
 
-    def stand_aside(self) -> None:
-        """See `Member.stand_aside`."""
-        self._aside = True
-        self._room.block("standing aside")
-        self._stop_workers()
+    def pause_for_solo(self) -> None:
+        """Fetch and start nothing, while another subscriber runs a message alone."""
+        self._by_solo = True
+        self._budget.block("standing aside")
+        self._pause_workers()
 
-    def come_back(self) -> None:
-        """See `Member.come_back`."""
-        self._flow.stop_keeping()
-        if not self._aside:
+    def resume_after_solo(self) -> None:
+        """Undo `pause_for_solo`, and let frozen retries run again."""
+        self._dispatcher.unfreeze_retries()
+        if not self._by_solo:
             return
-        self._aside = False
-        self._room.unblock("standing aside")
-        self._go_on()
+        self._by_solo = False
+        self._budget.unblock("standing aside")
+        self._resume_if_unpaused()
 
-    def _go_on(self) -> None:
-        if not (self._on_hold or self._aside or self._paused) and self._pool.shelf is not None:
-            self._pool.unhold()
-        self._pool.hush()
-        self._room.leave(0)
+    def _resume_if_unpaused(self) -> None:
+        """Resume the workers if no reason for a pause is left. Wake those who wait for idleness or for capacity."""
+        if not (self._by_source or self._by_solo or self._by_operator) and self._pool.paused_buffer is not None:
+            self._pool.resume()
+        self._pool.notify_if_idle()
+        self._budget.remove_in_flight(0)  # frees nothing, but wakes the fetcher
 
-    # -- the hold by a pause
+    # -- the pause by an operator
 
     def pause(self) -> None:
-        """Fetch and begin nothing until `resume`. The source stays open, so running handlers keep their claims."""
-        self._paused = True
-        self._handover.is_patient = True
-        self._room.block("paused")
-        self._stop_workers()
+        """Fetch and start nothing until `resume`. The source stays open, so running handlers keep their claims."""
+        self._by_operator = True
+        self._handover.waits_for_handlers = True
+        self._budget.block("paused")
+        self._pause_workers()
 
     @property
-    def is_only_paused(self) -> bool:
-        """Whether the pause is the only hold."""
-        return self._paused and not (self._on_hold or self._aside)
+    def is_only_by_operator(self) -> bool:
+        """Whether the operator's pause is the only one."""
+        return self._by_operator and not (self._by_source or self._by_solo)
 
     def resume(self) -> None:
         """Undo `pause`."""
-        self._paused = False
-        self._handover.is_patient = False
-        self._room.unblock("paused")
-        self._go_on()
+        self._by_operator = False
+        self._handover.waits_for_handlers = False
+        self._budget.unblock("paused")
+        self._resume_if_unpaused()
 
-    # -- the hold by the source
+    # -- the pause by the source
 
-    def hold(self) -> None:
-        """See `PumpControl.hold`."""
-        self._on_hold = True
-        self._stop_workers()
+    def pause_for_source(self) -> None:
+        """Start no further handlers until `resume_for_source`. Implements `PumpControl.hold`."""
+        self._by_source = True
+        self._pause_workers()
 
-    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
-        """See `PumpControl.cancel_ordered`."""
-        self._pool.in_doubt = self._on_hold
-        self._handover.cancel(gone)
+    def cancel_ordered(self, is_gone: Callable[[Delivery], bool]) -> None:
+        """Cancel the ordered handlers of the matching deliveries. Implements `PumpControl.cancel_ordered`.
 
-    def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        """See `PumpControl.release`."""
-        on_hold = self._on_hold
-        self._on_hold = False
+        If the source has paused the workers, the messages that are still before their handlers are refused too.
+        """
+        self._pool.in_doubt = self._by_source
+        self._handover.cancel(is_gone)
+
+    def resume_for_source(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
+        """End the source's pause, and drop the deliveries that match `drop`. Implements `PumpControl.release`.
+
+        Running ones are marked as lost. Return the dropped deliveries whose handlers have not started.
+        """
+        was_paused_by_source = self._by_source
+        self._by_source = False
         self._pool.in_doubt = False
-        if not on_hold or self._pool.shelf is None:
+        if not was_paused_by_source or self._pool.paused_buffer is None:
             return ()
-        gone: list[Delivery] = []
+        dropped: list[Delivery] = []
         if drop is not None:
-            self._pool.lose(drop)
+            self._pool.mark_lost(drop)
             self._handover.cancel(drop)
-            gone, behind = self._lanes.cancel(drop)
-            self._pool.front(behind)
-        gone += self._pool.unhold(drop)
-        self._flow.retries.forget(gone)
-        if self._aside or self._paused:
-            self._pool.hold()
-        self._flow.counters.lost += len(gone)
-        self._room.leave(len(gone))
-        return gone if drop is None else [*self._newly_lost_before_handlers(drop), *gone]
+            dropped, behind = self._lanes.cancel_delays(drop)
+            self._pool.enqueue_first(behind)
+        dropped += self._pool.resume(drop)
+        self._dispatcher.known_retries.forget(dropped)
+        if self._by_solo or self._by_operator:
+            self._pool.pause()
+        self._dispatcher.counters.lost += len(dropped)
+        self._budget.remove_in_flight(len(dropped))
+        return dropped if drop is None else [*self._newly_lost_before_handlers(drop), *dropped]
 
     def _newly_lost_before_handlers(self, drop: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Return the dropped deliveries that the second look will refuse, each only once. Their workers forget them."""
-        known = self._lost_before_handlers
-        self._lost_before_handlers = {id(one): one for one in self._pool.not_yet_begun() if one.lost}
-        return [one for one in self._lost_before_handlers.values() if id(one) not in known and drop(one)]
+        """Return the dropped deliveries that the check before the handler will refuse, each only once.
 
-    def purge(self, drop: Callable[[Delivery], bool]) -> None:
-        """Drop matching deliveries as `release` does, but let a hold by the source continue."""
-        on_hold = self._on_hold
+        Their workers forget them.
+        """
+        reported = self._lost_before_handlers
+        self._lost_before_handlers = {
+            id(delivery): delivery for delivery in self._pool.before_handlers() if delivery.lost
+        }
+        return [
+            delivery
+            for delivery in self._lost_before_handlers.values()
+            if id(delivery) not in reported and drop(delivery)
+        ]
+
+    def drop_deliveries(self, drop: Callable[[Delivery], bool]) -> None:
+        """Drop matching deliveries as `resume_for_source` does, but let a pause by the source continue."""
+        was_paused_by_source = self._by_source
         in_doubt = self._pool.in_doubt
-        self.hold()
-        self.release(drop)
-        if on_hold:
-            self.hold()
+        self.pause_for_source()
+        self.resume_for_source(drop)
+        if was_paused_by_source:
+            self.pause_for_source()
             self._pool.in_doubt = in_doubt
 
     # -- waiting until nothing runs
 
     async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
-        """See `PumpControl.quiesce`."""
+        """Wait until nothing runs, and then run the paused messages that match `finish`.
+
+        Return False if that takes more than `seconds`. Implements `PumpControl.quiesce`.
+        """
         deadline = asyncio.get_running_loop().time() + seconds
-        if not await self._wait_until_quiet(deadline):
+        if not await self._wait_until_idle(deadline):
             return False
         if finish is None:
             return True
-        if not await self._wait_until_quiet(deadline, also_back=True):
+        if not await self._wait_until_idle(deadline, until_solo_ends=True):
             return False
-        self._pool.hold(but=finish)
+        self._pool.pause(but=finish)
         try:
-            return await self._wait_until_quiet(deadline)
+            return await self._wait_until_idle(deadline)
         finally:
-            self._pool.hold()
+            self._pool.pause()
 
     @property
-    def _is_quiet(self) -> bool:
-        return not (self._pool.running or self._pool.ready or self._settler.busy)
+    def _is_idle(self) -> bool:
+        return not (self._pool.busy_workers or self._pool.ready or self._settler.is_busy)
 
-    async def _wait_until_quiet(self, deadline: float, also_back: bool = False) -> bool:
+    async def _wait_until_idle(self, deadline: float, until_solo_ends: bool = False) -> bool:
         """Wait until no message runs or waits for its settlement. Return False if `deadline` comes first.
 
-        With `also_back`, also wait until the pump no longer stands aside.
+        With `until_solo_ends`, also wait until `Solo` no longer pauses the pump.
         """
         loop = asyncio.get_running_loop()
-        quiet = Signal()
-        waiters = (self._pool.quiet, self._settler.rested)
-        for waiting in waiters:
-            waiting.add(quiet)
+        idle_signal = Signal()
+        waiter_sets = (self._pool.idle_waiters, self._settler.idle_waiters)
+        for waiters in waiter_sets:
+            waiters.add(idle_signal)
         try:
-            while not self._is_quiet or (also_back and self._aside):
+            while not self._is_idle or (until_solo_ends and self._by_solo):
                 self._settler.hurry()
-                left = deadline - loop.time()
-                if left <= 0:
+                seconds_left = deadline - loop.time()
+                if seconds_left <= 0:
                     return False
-                await quiet.wait_for(left)
+                await idle_signal.wait_for(seconds_left)
             return True
         finally:
-            for waiting in waiters:
-                waiting.discard(quiet)
+            for waiters in waiter_sets:
+                waiters.discard(idle_signal)
 
     # -- taking deliveries away
 
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
-        """See `PumpControl.take_back`."""
-        taken = self._take_unbegun(wanted)
-        self._room.leave(len(taken))
+        """Remove and return the matching deliveries that have not started. Implements `PumpControl.take_back`."""
+        taken = self._take_unstarted(wanted)
+        self._budget.remove_in_flight(len(taken))
         return taken
 
     def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
-        """See `PumpControl.take_waiting`."""
-        held = self._pool.shelf is not None
-        self._pool.hold()
+        """Remove and return the matching deliveries that wait for a retry or a limit, and those behind them.
+
+        Implements `PumpControl.take_waiting`.
+        """
+        was_paused = self._pool.paused_buffer is not None
+        self._pool.pause()
         limiter = self._plan.limiter
-        taken = self._lanes.take_waiting(
-            wanted, limiter.send_away if for_room and limiter is not None else lambda _: 0.0
+        taken = self._lanes.take_delayed(
+            wanted, limiter.defer_to_source if for_room and limiter is not None else lambda _: 0.0
         )
-        lanes = {one.delivery.lane for one in taken if one.holds_key}
-        behind = self._take_unbegun(lambda delivery: delivery.lane in lanes)
-        self._room.leave(len(taken) + len(behind))
-        if not held:
-            self._pool.unhold()
+        lanes = {delivery.delivery.lane for delivery in taken if delivery.holds_key}
+        behind = self._take_unstarted(lambda delivery: delivery.lane in lanes)
+        self._budget.remove_in_flight(len(taken) + len(behind))
+        if not was_paused:
+            self._pool.resume()
         return [*taken, *map(Waiting, behind)]
 
-    def _take_unbegun(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
+    def _take_unstarted(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
+        """Remove the matching deliveries that are ready, parked or reserved, and count them as released.
+
+        The workers are paused for a moment, because that gathers all of these in one list.
+        """
         pool = self._pool
-        held = pool.shelf is not None
-        pool.hold()
-        waiting = pool.shelf or []
+        was_paused = pool.paused_buffer is not None
+        pool.pause()
+        waiting = pool.paused_buffer or []
         taken = [delivery for delivery in waiting if wanted(delivery)]
         if taken:
-            pool.shelf = [delivery for delivery in waiting if not wanted(delivery)]
-        if not held:
-            pool.unhold()
-        self._flow.counters.released += len(taken)
+            pool.paused_buffer = [delivery for delivery in waiting if not wanted(delivery)]
+        if not was_paused:
+            pool.resume()
+        self._dispatcher.counters.released += len(taken)
         return taken

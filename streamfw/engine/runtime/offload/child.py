@@ -1,9 +1,9 @@
-"""A child process for handlers, from the child's side.
+"""The main program of a child process that runs handlers (``run_in="process"``). `ProcessPool` is the parent's side.
 
 A child imports its handlers and reports that it is ready. Then it takes one job after another: (number of the target,
-arguments, keyword arguments, `handler_process.WORK`) -> (True, result) or (False, exception). Before that, it may send
-calls for the parent: (None, (function, arguments)), which are answered in the same way. Everything is pickled, with its
-length first.
+arguments, keyword arguments, `handler_process.CURRENT_CALL`) -> (True, result) or (False, exception). Before that
+result, it may send calls for the parent: (None, (function, arguments)), which are answered in the same way. Everything
+is pickled, and sent as a *frame*: with its length first.
 
 SIGINT and SIGTERM are ignored, because a service manager or a terminal may signal all processes of a service, and the
 parent lets running jobs finish.
@@ -46,15 +46,20 @@ from streamfw.util.signatures import hints_of
 from .around import around_call
 from .target import Target
 
-__all__ = ["HEADER", "Setup", "framed", "main", "pickled_answer", "pickled_error"]
+__all__ = ["HEADER_BYTES", "Setup", "main", "make_frame", "pickle_error", "pickle_result"]
 
-HEADER = 8  # bytes of a length
+HEADER_BYTES = 8  # the size of the length before each frame
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 class Setup(msgspec.Struct, kw_only=True):
-    """The first message to a child. `main_path` or `main_name`: the parent's main module, if it is needed. `prepare`:
-    called before anything of the project is imported."""
+    """The first message to a child.
+
+    - `parent`: the parent's process id.
+    - `targets`: the pickled `Target` of each handler.
+    - `main_path` or `main_name`: the parent's main module, if it is needed.
+    - `prepare`: called before anything of the project is imported.
+    """
 
     parent: int
     argv: list[str]
@@ -66,7 +71,7 @@ class Setup(msgspec.Struct, kw_only=True):
     prepare: Callable[[], None] | None = None
 
     @classmethod
-    def here(cls, targets: Sequence[Target]) -> Setup:
+    def for_this_process(cls, targets: Sequence[Target]) -> Setup:
         """Return the setup for the children of this process."""
         setup = cls(
             parent=os.getpid(),
@@ -86,102 +91,108 @@ class Setup(msgspec.Struct, kw_only=True):
         return setup
 
 
-def framed(data: bytes) -> bytes:
-    return len(data).to_bytes(HEADER, "big") + data
+def make_frame(data: bytes) -> bytes:
+    """Return `data` with its length before it."""
+    return len(data).to_bytes(HEADER_BYTES, "big") + data
 
 
 def main(fd: int) -> None:
     """Run jobs from the socket `fd` until the parent closes it."""
     handler_process.IN_CHILD = True
     os.set_inheritable(fd, False)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, _nothing)  # not SIG_IGN, because programs that a handler starts would inherit it
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        # Not SIG_IGN, because programs that a handler starts would inherit it.
+        signal.signal(signal_number, _ignore_signal)
     reset_in_forks((signal.SIGINT, signal.SIGTERM))
     connection = socket.socket(fileno=fd)
     read = connection.makefile("rb").read
-    setup: Setup = pickle.loads(_frame(read))
-    _die_with(setup.parent, fd)
+    setup: Setup = pickle.loads(_read_frame(read))
+    _exit_with_parent(setup.parent, fd)
     functions: list[Callable[..., Any]] = []
     failure = _set_up(setup, functions)
-    connection.sendall(framed(pickle.dumps(failure)))
+    connection.sendall(make_frame(pickle.dumps(failure)))
     if failure is not None:
         return
-    parent = _Parent(connection, read)
-    handler_process.PARENT = parent
-    while job := _frame(read):
-        parent.waits = True
-        answer = _done(functions, job)
-        with parent.turn:
-            parent.waits = False
-            connection.sendall(framed(answer))
-        del job, answer
+    parent = _ParentProxy(connection, read)
+    handler_process.CALL_PARENT = parent
+    while job := _read_frame(read):
+        parent.is_in_job = True
+        response = _run_job(functions, job)
+        with parent.lock:
+            parent.is_in_job = False
+            connection.sendall(make_frame(response))
+        del job, response
 
 
-class _Parent:
-    """See `handler_process.PARENT`. The threads of a handler take turns."""
+class _ParentProxy:
+    """Lets a handler call a function in the parent process, such as to publish; see `handler_process.CALL_PARENT`.
+
+    The threads of a handler make such calls one at a time.
+    """
 
     def __init__(self, connection: socket.socket, read: Callable[[int], bytes]) -> None:
         self._connection = connection
         self._read = read
         self._pid = os.getpid()
-        self.turn = threading.Lock()
-        self.waits = False
+        self.lock = threading.Lock()
+        self.is_in_job = False  # the parent reads calls only while it waits for a job's result
 
     def __call__(self, function: Callable[..., Any], *arguments: object) -> Any:
         try:
-            call = framed(pickle.dumps((None, (function, arguments)), pickle.HIGHEST_PROTOCOL))
+            call = make_frame(pickle.dumps((None, (function, arguments)), pickle.HIGHEST_PROTOCOL))
         except Exception as error:  # pickling may raise anything
             raise TypeError(f"the arguments go to the app's process, and cannot be pickled: {error}") from error
         if os.getpid() != self._pid:
             raise NotRunning("a fork of a handler's process cannot reach the app: publish in the handler itself")
-        with self.turn:
-            if not self.waits:
+        with self.lock:
+            if not self.is_in_job:
                 raise NotRunning("the handler that started this thread has ended: join the thread before it returns")
             self._connection.sendall(call)
-            ok, value = pickle.loads(_frame(self._read))
+            ok, value = pickle.loads(_read_frame(self._read))
         if ok:
             return value
         raise value
 
 
-def _nothing(number: int, frame: object) -> None: ...
+def _ignore_signal(number: int, frame: object) -> None: ...
 
 
-def _frame(read: Callable[[int], bytes]) -> bytes:
-    """Return the next frame, or nothing at the end."""
-    header = read(HEADER)
-    return read(int.from_bytes(header, "big")) if len(header) == HEADER else b""
+def _read_frame(read: Callable[[int], bytes]) -> bytes:
+    """Return the next frame, or empty bytes when the parent has closed the socket."""
+    header = read(HEADER_BYTES)
+    return read(int.from_bytes(header, "big")) if len(header) == HEADER_BYTES else b""
 
 
-def _die_with(parent: int, fd: int) -> None:
-    """End when the parent ends, for whatever reason."""
-    threading.Thread(target=_watch, args=(fd,), name="streamfw-parent", daemon=True).start()
+def _exit_with_parent(parent_pid: int, fd: int) -> None:
+    """Make this process exit when its parent ends, for whatever reason."""
+    threading.Thread(target=_exit_on_hangup, args=(fd,), name="streamfw-parent", daemon=True).start()
     if sys.platform == "linux":
         # The thread needs the interpreter, which C code in a handler may keep.
         try:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         except (OSError, AttributeError):  # without it, the thread alone does this
             pass
-    if os.getppid() != parent:
-        _end()
+    if os.getppid() != parent_pid:
+        _exit_now()
 
 
-def _watch(fd: int) -> None:
+def _exit_on_hangup(fd: int) -> None:
+    """Wait until the parent's end of the socket is closed, and exit. Runs in a thread."""
     poll = select.poll()
     poll.register(fd, 0)  # a hang-up is always reported; half-closed sockets are none
     poll.poll()
-    _end()
+    _exit_now()
 
 
-def _end() -> None:
-    """End at once, with all processes that handlers have started."""
+def _exit_now() -> None:
+    """Exit at once, with all processes that handlers have started."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
     os._exit(1)
 
 
 def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str] | None:
-    """Import everything. Return the location and text of an error."""
+    """Import the handlers, and append them to `functions`. Return the location and text of an error, or None."""
     where = "processes"
     try:
         sys.argv[:] = setup.argv
@@ -195,7 +206,7 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
         for pickled in setup.targets:
             target: Target = pickle.loads(pickled)
             where = target.where
-            functions.append(_function(target))
+            functions.append(_import_handler(target))
     except BaseException as error:  # also SystemExit, from a main module that runs its app on import
         traceback.print_exc()
         text = f"{type(error).__name__}: {error}"
@@ -205,63 +216,67 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
     return None
 
 
-def _function(target: Target) -> Callable[..., Any]:
+def _import_handler(target: Target) -> Callable[..., Any]:
+    """Import a handler. If its body arrives as bytes, return a wrapper that decodes it first."""
     if target.prepare is not None:
         target.prepare()
     function: Any = import_module(target.module)
     for part in target.name.split("."):
         function = getattr(function, part)
     handler_process.HANDLERS.append(function)
-    body = target.body
+    body_parameter = target.body
     position = target.position
     codec = target.codec
-    if body is None or codec is None:
+    if body_parameter is None or codec is None:
         return typing.cast(Callable[..., Any], function)
-    hint = hints_of(function)[body]
+    hint = hints_of(function)[body_parameter]
     decode = codec.decoder(hint)
 
     def decode_and_call(*args: Any, **kwargs: Any) -> Any:
         try:
             if position is None:
-                kwargs[body] = decoded(decode, kwargs[body])
+                kwargs[body_parameter] = decoded(decode, kwargs[body_parameter])
             else:
                 args = (*args[:position], decoded(decode, args[position]), *args[position + 1 :])
         except Exception as error:
-            raise undecoded(error, kwargs[body] if position is None else args[position]) from None
+            raise undecoded(error, kwargs[body_parameter] if position is None else args[position]) from None
         return function(*args, **kwargs)
 
     return decode_and_call
 
 
-def _done(functions: list[Callable[..., Any]], job: bytes) -> bytes:
-    """Do one job. Return its pickled result or error."""
+def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
+    """Run one job. Return its pickled result or error."""
     try:
         number, args, kwargs, *work = pickle.loads(job)
         if work:  # a parent of release 0.4.0, which was upgraded while it runs, does not name the message
-            handler_process.WORK.set(work[0])
+            handler_process.CURRENT_CALL.set(work[0])
         with around_call():
             result: object = functions[number](*args, **kwargs)
     except BaseException as error:  # also SystemExit, which the parent raises
-        return pickled_error(error)
+        return pickle_error(error)
     finally:
-        handler_process.WORK.set(None)
-    return pickled_answer(result)
+        handler_process.CURRENT_CALL.set(None)
+    return pickle_result(result)
 
 
-def pickled_answer(result: object) -> bytes:
-    """Return the result, or the error that it cannot be pickled."""
+def pickle_result(result: object) -> bytes:
+    """Return the pickled response for a result, or for the error that the result cannot be pickled."""
     try:
         return pickle.dumps((True, result), pickle.HIGHEST_PROTOCOL)
     except Exception as error:  # pickling may raise anything
         try:
             refuse_coroutines(result)
         except TypeError as unawaited:
-            return pickled_error(unawaited)
-        return pickled_error(TypeError(f"the result, a {type(result).__name__}, cannot be pickled: {error}"))
+            return pickle_error(unawaited)
+        return pickle_error(TypeError(f"the result, a {type(result).__name__}, cannot be pickled: {error}"))
 
 
-def pickled_error(error: BaseException) -> bytes:
-    """Return the error with its traceback as a note, or as text if it cannot be pickled and restored."""
+def pickle_error(error: BaseException) -> bytes:
+    """Return the pickled response for an error, with its traceback as a note.
+
+    An error that cannot be pickled and restored is replaced by a `RuntimeError` with its text.
+    """
     explain_task_method(error)  # Pickling drops the object that lacks the attribute.
     if not isinstance(error, Outcome):
         error.add_note("in its process:\n" + "".join(traceback.format_exception(error)))
@@ -269,8 +284,8 @@ def pickled_error(error: BaseException) -> bytes:
         pickled = pickle.dumps((False, error), pickle.HIGHEST_PROTOCOL)
         pickle.loads(pickled)  # many exceptions cannot be restored from their arguments
     except Exception:
-        stand_in = RuntimeError(f"{type(error).__qualname__}: {error} (it cannot be pickled, so this stands for it)")
+        substitute = RuntimeError(f"{type(error).__qualname__}: {error} (it cannot be pickled, so this stands for it)")
         for note in getattr(error, "__notes__", ()):
-            stand_in.add_note(note)
-        return pickle.dumps((False, stand_in), pickle.HIGHEST_PROTOCOL)
+            substitute.add_note(note)
+        return pickle.dumps((False, substitute), pickle.HIGHEST_PROTOCOL)
     return pickled

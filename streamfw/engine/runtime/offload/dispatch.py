@@ -1,8 +1,8 @@
-"""Handlers that block: in threads, and in processes.
+"""Runs blocking handlers outside the event loop: in threads, and in child processes.
 
-The worker awaits such a handler like any other. Here that means to await a thread (`offload.threads`) or a child
-process (`offload.processes`). A message may wait until one is free. Its timeout counts from then on.
-Both modules are imported only where they are needed.
+The worker awaits such a handler like any other. Here that means to await a thread (`ThreadRunner`) or a child process
+(`ProcessPool`). A message may wait until one is free. Its timeout counts from then on. The modules of both are imported
+only where they are needed.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
-from streamfw.contracts.slot import Slot
+from streamfw.contracts.slot import WorkerState
 from streamfw.contracts.supervisor import Supervisor
 
 from .target import Target
 from .thread_call import ThreadCall
 
 if TYPE_CHECKING:
-    from .processes import Processes
-    from .threads import Threads
+    from .processes import ProcessPool
+    from .threads import ThreadRunner
 
 
 logger = logging.getLogger("streamfw")
@@ -37,26 +37,27 @@ class Offload:
     """Everything that one app runs outside of its event loop. Created at build, and used while the app runs.
 
     `threads`: the largest number of threads. `processes`: the largest number of child processes. None: one per worker
-    of the subscribers that need one. `outliving`: the calls in threads that go on although their worker was cancelled.
+    of the subscribers that need one.
     """
 
     def __init__(self, threads: int, processes: int | None) -> None:
-        self._most_threads = threads
-        self._most = processes
-        self._threads: Threads | None = None
-        self._targets: list[Target] = []
-        self._workers = 0
-        self._workers_on_demand = 0
-        self.processes: Processes | None = None
+        self._max_threads = threads
+        self._max_processes = processes
+        self._threads: ThreadRunner | None = None  # created for the first handler that needs a thread
+        self._targets: list[Target] = []  # the handlers that run in child processes; a job names one by its index
+        self._process_workers = 0  # the workers whose child processes start with the app
+        self._workers_on_demand = 0  # the workers whose child processes start at their first use
+        self.processes: ProcessPool | None = None  # set while the app runs, if a handler needs a child process
         self.loop: asyncio.AbstractEventLoop | None = None  # for blocking callers, in the process `pid`
-        self.pid = 0
-        self.outliving: dict[Slot, ThreadCall] = {}
+        self.pid = 0  # the process in which `loop` runs
+        # The calls in threads that go on although their worker was cancelled.
+        self.outliving_calls: dict[WorkerState, ThreadCall] = {}
 
     def in_thread(self, handler: Callable[..., Any], where: str, limited: bool = True) -> Runner:
         """Return a coroutine function that runs `handler` in a thread. `limited`: it counts against `threads`."""
-        from .threads import Threads
+        from .threads import ThreadRunner
 
-        self._threads = self._threads or Threads(self._most_threads, self.outliving)
+        self._threads = self._threads or ThreadRunner(self._max_threads, self.outliving_calls)
         call = self._threads.call
 
         def run(*args: Any, **kwargs: Any) -> Awaitable[Any]:
@@ -67,16 +68,16 @@ class Offload:
     def in_process(self, target: Target, workers: int, on_demand: bool = False) -> Runner:
         """Return a coroutine function that runs a handler in a child process. With `on_demand`, the children for
         these workers start only when a call finds no free one."""
-        number = len(self._targets)
+        target_index = len(self._targets)
         self._targets.append(target)
         if on_demand:
             self._workers_on_demand += workers
         else:
-            self._workers += workers
+            self._process_workers += workers
 
         def run(*args: Any, **kwargs: Any) -> Awaitable[Any]:
             assert self.processes is not None, "processes run while the app does"
-            return self.processes.call(number, args, kwargs)
+            return self.processes.call(target_index, args, kwargs)
 
         return run
 
@@ -91,12 +92,14 @@ class Offload:
             if not self._targets:
                 yield
                 return
-            from .processes import Processes
+            from .processes import ProcessPool
 
-            wanted = self._workers + self._workers_on_demand
-            most = wanted if self._most is None else min(self._most, wanted)
-            size = min(most, self._workers)
-            async with Processes(size, self._targets, app, owner, spare=most - size) as self.processes:
+            wanted = self._process_workers + self._workers_on_demand
+            max_children = wanted if self._max_processes is None else min(self._max_processes, wanted)
+            initial_children = min(max_children, self._process_workers)
+            async with ProcessPool(
+                initial_children, self._targets, app, owner, spare=max_children - initial_children
+            ) as self.processes:
                 yield
         finally:
             self.processes = None
@@ -104,8 +107,8 @@ class Offload:
             if self._threads is not None:
                 await self._threads.close()
 
-    def end_at_once(self) -> None:
-        """End the child processes, because this process ends without waiting for its threads."""
+    def kill_children(self) -> None:
+        """Kill the child processes, because this process ends without waiting for its threads."""
         if self.processes is not None:
             self.processes.kill()
 

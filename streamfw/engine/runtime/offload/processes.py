@@ -37,21 +37,21 @@ from types import TracebackType
 from typing import Any, cast
 
 from streamfw.brokerkit.backoff import backoff
-from streamfw.contracts.slot import SLOT
+from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.engine.runtime.calling.second_look import look
+from streamfw.engine.runtime.calling.second_look import check_lease
 from streamfw.errors import BuildError, WorkerDied
 from streamfw.outcome import NotYet
-from streamfw.util.cancellation import outwait
+from streamfw.util.cancellation import wait_despite_cancellation
 
-from .child import HEADER, Setup, framed, pickled_answer, pickled_error
+from .child import HEADER_BYTES, Setup, make_frame, pickle_error, pickle_result
 from .target import Target
 
 logger = logging.getLogger("streamfw")
-CLOSING = 2.0  # seconds that a child may take to end by itself
-_LOOK = 1.0  # seconds between two checks of the children, in addition to their sockets
+EXIT_TIMEOUT = 2.0  # seconds that a child may take to end by itself
+_CHECK_INTERVAL = 1.0  # seconds between two checks of the children, in addition to their sockets
 # Runs in the child before our modules can be imported. The parent's sys.path comes first.
-_BOOT = """\
+_BOOT_SCRIPT = """\
 import json, os, sys
 fd = int(sys.argv[1])
 size, path = int(os.read(fd, 12)), b""
@@ -66,219 +66,239 @@ main(fd)
 """
 
 
-class Processes:
-    """`size` children that run `targets`, each by its number. An async context manager. Their calls get `app`.
-    Up to `spare` further children start when calls find no free one, and then stay."""
+class ProcessPool:
+    """A pool of `size` child processes that run `targets`, each by its index. An async context manager.
+
+    Up to `spare` further children start when calls find no free one, and then stay. The functions that a child calls in
+    the parent get `app` as their first argument.
+    """
 
     def __init__(self, size: int, targets: Sequence[Target], app: object, owner: Supervisor, spare: int) -> None:
         self._size = size
         self._targets = targets
         self._app = app
-        self._spare = spare
-        self._free: asyncio.LifoQueue[_Child] = asyncio.LifoQueue()  # the last used one is the warmest
-        self._children: set[_Child] = set()
+        self._spare_left = spare  # how many further children may still start
+        self._free: asyncio.LifoQueue[_ChildProcess] = asyncio.LifoQueue()  # the last used one is the warmest
+        # All children that have not ended, also the starting and the busy ones.
+        self._children: set[_ChildProcess] = set()
         self._tasks = owner.child()
-        self._closing = False
-        self.deaths = 0
+        self._is_closing = False  # children that end are no longer replaced
+        self.deaths = 0  # the number of children that have ended unexpectedly
 
     @property
     def pids(self) -> list[int]:
         """The process ids of living children."""
         return [child.process.pid for child in self._children]
 
-    async def __aenter__(self) -> Processes:
-        """Start all. Raises an `ExceptionGroup` of a `BuildError` if a child cannot import a handler."""
-        self._setup = framed(pickle.dumps(Setup.here(self._targets)))
-        starts = [self._tasks.call("starting a child process", self._start()) for _ in range(self._size)]
+    async def __aenter__(self) -> ProcessPool:
+        """Start the children. Raises an `ExceptionGroup` of a `BuildError` if a child cannot import a handler."""
+        self._setup = make_frame(pickle.dumps(Setup.for_this_process(self._targets)))
+        starts = [self._tasks.call("starting a child process", self._start_child()) for _ in range(self._size)]
         try:
             await asyncio.gather(*starts)
         except BaseException as error:
-            await self._end()
+            await self._stop_children()
             if isinstance(error, BuildError):
                 raise ExceptionGroup("the processes of handlers cannot be started", [error]) from None
             raise
-        self._tasks.repeat("checking child processes", self._check, _LOOK, first=_LOOK)
+        self._tasks.repeat("checking child processes", self._check_children, _CHECK_INTERVAL, first=_CHECK_INTERVAL)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End all children: idle ones by themselves, the others at once."""
-        await self._end()
+        """Stop all children: idle ones by themselves, the others at once."""
+        await self._stop_children()
 
-    async def _end(self) -> None:
-        self._closing = True
+    async def _stop_children(self) -> None:
+        """Ask all children to exit, kill those that remain after `EXIT_TIMEOUT`, and wait until all are gone."""
+        self._is_closing = True
         await self._tasks.close()
         children = list(self._children)
         for child in children:
-            child.say_goodbye()
+            child.ask_to_exit()
         if children:
-            ended = [self._tasks.call("ending a child process", child.ended()) for child in children]
-            await asyncio.wait(ended, timeout=CLOSING)
+            exits = [self._tasks.call("ending a child process", child.wait_for_exit()) for child in children]
+            await asyncio.wait(exits, timeout=EXIT_TIMEOUT)
             for child in children:
                 child.kill()
-            await asyncio.wait(ended)
+            await asyncio.wait(exits)
 
     def kill(self) -> None:
-        """End all children at once, because the process is about to end."""
-        self._closing = True
+        """Kill all children at once, because the process is about to end."""
+        self._is_closing = True
         for child in self._children:
             child.kill()
 
     # -- calls
 
-    async def call(self, number: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Return or raise what target `number` does. Raises `WorkerDied` if its process ends first, and `TypeError` for
-        values that cannot be pickled. If cancelled, it kills the process."""
-        slot = SLOT.get(None)
-        work = None if slot is None else (slot.subscriber, slot.message_ids)  # for the handler's log records
+    async def call(self, target_index: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Run a target in a child process, and return its result or raise its error.
+
+        Raises `WorkerDied` if the process ends first, and `TypeError` for values that cannot be pickled. If it is
+        cancelled, it kills the process.
+        """
+        worker = CURRENT_WORKER.get(None)
+        work = None if worker is None else (worker.subscriber, worker.message_ids)  # for the handler's log records
         try:
-            job = framed(pickle.dumps((number, args, kwargs, work), pickle.HIGHEST_PROTOCOL))
+            job = make_frame(pickle.dumps((target_index, args, kwargs, work), pickle.HIGHEST_PROTOCOL))
         except Exception as error:  # pickling may raise anything
-            raise TypeError(f"the arguments of {self._targets[number].where} cannot be pickled: {error}") from error
-        if slot is not None:
-            slot.wait()
-        child = await self._take()
-        if slot is not None:
+            raise TypeError(
+                f"the arguments of {self._targets[target_index].where} cannot be pickled: {error}"
+            ) from error
+        if worker is not None:
+            worker.stop_clock()
+        child = await self._take_free_child()
+        if worker is not None:
             try:
-                if slot.deadline and slot.waited_too_long():
+                if worker.deadline and worker.is_past_deadline():
                     raise NotYet(0.0)
-                look()
+                check_lease()
             except BaseException:
                 self._free.put_nowait(child)
                 raise
-            slot.begin(slot.in_thread)  # a task of Django waits in its thread
-            if "timeout" in slot.options:
-                slot.pool.rearm()
+            worker.start_clock(worker.in_thread)  # a task of Django waits in its thread
+            if "timeout" in worker.options:
+                worker.pool.reschedule_timeouts()
         try:
-            ok, value = pickle.loads(await child.ask(job))
-            while ok is None:
-                ok, value = pickle.loads(await child.ask(framed(await self._serve(*value))))
+            ok, value = pickle.loads(await child.request(job))
+            while ok is None:  # the child calls a function in the parent, and waits for the result
+                ok, value = pickle.loads(await child.request(make_frame(await self._serve_child_call(*value))))
         except WorkerDied:
-            await _whatever_happens(child.ended())
-            how = _how(child.process.returncode)
-            raise WorkerDied(f"the process {child.process.pid} of {self._targets[number].where} {how}") from None
+            await _await_despite_cancel(child.wait_for_exit())
+            exit_text = _describe_exit(child.process.returncode)
+            raise WorkerDied(
+                f"the process {child.process.pid} of {self._targets[target_index].where} {exit_text}"
+            ) from None
         except BaseException:  # cancelled, or what the child has sent cannot be unpickled: it may wait for an answer
             child.kill()
-            await _whatever_happens(child.ended())
+            await _await_despite_cancel(child.wait_for_exit())
             raise
-        child.jobs[number] += 1
-        if child.jobs[number] == self._targets[number].jobs_per_process:
+        child.job_counts[target_index] += 1
+        if child.job_counts[target_index] == self._targets[target_index].jobs_per_process:
             child.retire()
-        elif not child.gone:
+        elif not child.is_gone:
             self._free.put_nowait(child)
         if ok:
             return value
         raise value
 
-    async def _serve(self, function: Callable[..., Awaitable[object]], arguments: Sequence[object]) -> bytes:
+    async def _serve_child_call(self, function: Callable[..., Awaitable[object]], arguments: Sequence[object]) -> bytes:
+        """Run a function that a child has called in the parent, and return the pickled result or error."""
         try:
-            return pickled_answer(await function(self._app, *arguments))
+            return pickle_result(await function(self._app, *arguments))
         except Exception as error:
-            return pickled_error(error)
+            return pickle_error(error)
 
-    async def _take(self) -> _Child:
-        if self._spare and self._free.empty():
-            self._spare -= 1
-            self._tasks.spawn("starting a child process", self._replace())
-        while (child := await self._free.get()).gone:
+    async def _take_free_child(self) -> _ChildProcess:
+        """Wait for a free child. If there is none, start a spare one meanwhile."""
+        if self._spare_left and self._free.empty():
+            self._spare_left -= 1
+            self._tasks.spawn("starting a child process", self._start_with_retries())
+        while (child := await self._free.get()).is_gone:
             pass  # it ended while it was idle
         return child
 
     # -- children
 
-    async def _start(self) -> None:
+    async def _start_child(self) -> None:
         """Start one child and wait until it is ready. Raises `BuildError`, or `OSError` if the system cannot start
         one."""
-        child = _Child(self._died)
+        child = _ChildProcess(self._on_child_exit)
         self._children.add(child)
         try:
             await child.start(self._setup)
         except BaseException:
             child.kill()
-            await _whatever_happens(child.ended())
+            await _await_despite_cancel(child.wait_for_exit())
             raise
         self._free.put_nowait(child)
 
-    def _died(self, child: _Child) -> None:
+    def _on_child_exit(self, child: _ChildProcess) -> None:
         """Replace a child that has ended."""
         self._children.discard(child)
-        if self._closing or not child.ready:
+        if self._is_closing or not child.is_ready:
             return
-        if not child.killed:
+        if not child.was_stopped:
             self.deaths += 1
-            logger.warning("the process %d %s; another is started", child.process.pid, _how(child.process.returncode))
-        self._tasks.spawn("replacing a child process", self._replace())
+            logger.warning(
+                "the process %d %s; another is started", child.process.pid, _describe_exit(child.process.returncode)
+            )
+        self._tasks.spawn("replacing a child process", self._start_with_retries())
 
-    async def _replace(self) -> None:
+    async def _start_with_retries(self) -> None:
         attempt = 0
         while True:
             try:
-                return await self._start()
+                return await self._start_child()
             except Exception as error:  # no memory, or changed modules: a later attempt may work
                 logger.error("a process for handlers cannot be started, trying again: %s", error)
             await asyncio.sleep(backoff(attempt))
             attempt += 1
 
-    async def _check(self) -> None:
+    async def _check_children(self) -> None:
         """Find children that ended while another process keeps their socket open."""
         for child in list(self._children):
-            child.look()
+            child.check_alive()
 
 
-class _Child(asyncio.Protocol):
-    """One child process and the socket to it. `died` is called once, when it has ended."""
+class _ChildProcess(asyncio.Protocol):
+    """One child process and the socket to it. `on_exit` is called once, when it has ended."""
 
     process: subprocess.Popen[bytes]
 
-    def __init__(self, died: Any) -> None:
-        self._died = died
+    def __init__(self, on_exit: Any) -> None:
+        self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport | None = None
-        self._buffer = bytearray()
-        self._reply: asyncio.Future[bytes] | None = None
-        self._end: asyncio.Future[None] = self._loop.create_future()
-        self._started = False
-        self.ready = False
-        self.gone = False
-        self.killed = False
-        self.jobs: Counter[int] = Counter()  # by target
+        self._transport: asyncio.Transport | None = None  # None until the socket is connected
+        self._buffer = bytearray()  # received bytes that are no whole frame yet
+        self._reply: asyncio.Future[bytes] | None = None  # set while `request` waits
+        self._reaped: asyncio.Future[None] = self._loop.create_future()
+        self._has_started = False  # `process` exists
+        self.is_ready = False  # it has imported its handlers
+        self.is_gone = False  # its socket is closed, so it takes no more jobs
+        self.was_stopped = False  # the parent has ended it on purpose
+        self.job_counts: Counter[int] = Counter()  # by the index of the target
 
     async def start(self, setup: bytes) -> None:
-        ours, theirs = socket.socketpair()
-        with theirs:
+        """Start the process, send it `sys.path` and `setup`, and wait until it is ready. Raises `BuildError`."""
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
             # The interpreter options -X, -W, -O and similar, as in `multiprocessing`.
             flags = cast("list[str]", getattr(subprocess, "_args_from_interpreter_flags")())  # noqa: B009
             try:
-                # In this thread, because the kernel ends a child with the thread that started it (`child._die_with`).
+                # In this thread, because the kernel ends a child with the thread that started it
+                # (`child._exit_with_parent`).
                 self.process = subprocess.Popen(  # noqa: ASYNC220
-                    [sys.executable, *flags, "-c", _BOOT, str(theirs.fileno())],
-                    pass_fds=[theirs.fileno()],
+                    [sys.executable, *flags, "-c", _BOOT_SCRIPT, str(child_socket.fileno())],
+                    pass_fds=[child_socket.fileno()],
                     stdin=subprocess.DEVNULL,
                     process_group=0,
                 )
             except BaseException:
-                ours.close()
-                self.gone = True
-                self._end.set_result(None)
-                self._died(self)
+                parent_socket.close()
+                self.is_gone = True
+                self._reaped.set_result(None)
+                self._on_exit(self)
                 raise
-        self._started = True
-        ours.setblocking(False)
-        self._transport, _ = await self._loop.create_unix_connection(lambda: self, sock=ours)
+        self._has_started = True
+        parent_socket.setblocking(False)
+        self._transport, _ = await self._loop.create_unix_connection(lambda: self, sock=parent_socket)
         path = json.dumps(list(map(str, sys.path))).encode()
         try:
-            failure = pickle.loads(await self.ask(b"%12d" % len(path) + path + setup))
+            failure = pickle.loads(await self.request(b"%12d" % len(path) + path + setup))
         except WorkerDied:
-            await self.ended()
-            raise BuildError("processes", f"a process {_how(self.process.returncode)} before it was ready") from None
+            await self.wait_for_exit()
+            raise BuildError(
+                "processes", f"a process {_describe_exit(self.process.returncode)} before it was ready"
+            ) from None
         if failure is not None:
             raise BuildError(*failure)
-        self.ready = True
+        self.is_ready = True
 
-    async def ask(self, job: bytes) -> bytes:
+    async def request(self, job: bytes) -> bytes:
         """Send a job and wait for the reply. Raises `WorkerDied` if there will be none."""
-        if self.gone or self._transport is None:
+        if self.is_gone or self._transport is None:
             raise WorkerDied("it has ended")
         self._reply = self._loop.create_future()
         self._transport.write(job)
@@ -290,32 +310,35 @@ class _Child(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer
         buffer += data
-        if len(buffer) < HEADER or len(buffer) < HEADER + (size := int.from_bytes(buffer[:HEADER], "big")):
+        if len(buffer) < HEADER_BYTES or len(buffer) < HEADER_BYTES + (
+            size := int.from_bytes(buffer[:HEADER_BYTES], "big")
+        ):
             return
-        reply = bytes(buffer[HEADER : HEADER + size])
-        del buffer[: HEADER + size]
+        reply = bytes(buffer[HEADER_BYTES : HEADER_BYTES + size])
+        del buffer[: HEADER_BYTES + size]
         if self._reply is not None and not self._reply.done():
             self._reply.set_result(reply)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note that it has ended, or is about to."""
-        if not self.gone:
-            self.gone = True
+        """Record that the child has ended, or is about to, and fail the request that waits for it."""
+        if not self.is_gone:
+            self.is_gone = True
             self._kill_group()
             self._reap()
         if self._reply is not None and not self._reply.done():
             self._reply.set_exception(WorkerDied("it has ended"))
 
     def _reap(self) -> None:
+        """Poll until the process has an exit code, and then report its end."""
         if self.process.poll() is None:
             self._loop.call_later(0.005, self._reap)
-        elif not self._end.done():
-            self._end.set_result(None)
-            self._died(self)
+        elif not self._reaped.done():
+            self._reaped.set_result(None)
+            self._on_exit(self)
 
-    def look(self) -> None:
-        """Return whether it has ended without a hang-up."""
-        if self._transport is not None and not self.gone and self._is_dead():
+    def check_alive(self) -> None:
+        """Close the socket if the child has ended without a hang-up."""
+        if self._transport is not None and not self.is_gone and self._is_dead():
             self._transport.abort()
 
     def _is_dead(self) -> bool:
@@ -327,23 +350,23 @@ class _Child(asyncio.Protocol):
         except ChildProcessError:
             return True
 
-    def say_goodbye(self) -> None:
-        """Let it end by itself."""
-        if self._transport is not None and not self.gone and self._reply is None:
+    def ask_to_exit(self) -> None:
+        """Let an idle child exit by itself. Any other is killed."""
+        if self._transport is not None and not self.is_gone and self._reply is None:
             self._transport.write_eof()
         else:
             self.kill()
 
     def retire(self) -> None:
-        """End it after its last job. It is killed if its own threads keep it alive."""
-        self.killed = True
-        self.say_goodbye()
-        self._loop.call_later(CLOSING, self.kill)
+        """Stop the child after its last job. It is killed if its own threads keep it alive."""
+        self.was_stopped = True
+        self.ask_to_exit()
+        self._loop.call_later(EXIT_TIMEOUT, self.kill)
 
     def kill(self) -> None:
-        """End it at once, with everything that it has started."""
-        if self._started and not self.gone:
-            self.killed = True
+        """Kill the child at once, with everything that it has started."""
+        if self._has_started and not self.is_gone:
+            self.was_stopped = True
             self._kill_group()
             if self._transport is None:
                 self.connection_lost(None)
@@ -355,17 +378,17 @@ class _Child(asyncio.Protocol):
             except (ProcessLookupError, PermissionError):
                 pass
 
-    async def ended(self) -> None:
-        """Wait until it has ended and was reaped."""
-        await asyncio.shield(self._end)
+    async def wait_for_exit(self) -> None:
+        """Wait until the child has ended and was reaped."""
+        await asyncio.shield(self._reaped)
 
 
-async def _whatever_happens(wait: Awaitable[None]) -> None:
-    """Wait to the end, although cancelled. The caller is cancelled already."""
-    await outwait(asyncio.ensure_future(wait))
+async def _await_despite_cancel(awaitable: Awaitable[None]) -> None:
+    """Wait to the end, even through further cancellations. The caller is cancelled already."""
+    await wait_despite_cancellation(asyncio.ensure_future(awaitable))
 
 
-def _how(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     """Describe how a process ended."""
     if code is None or code >= 0:
         return f"ended with exit code {code}"

@@ -1,4 +1,4 @@
-"""Description of a handler for a child process."""
+"""The description of a handler that the parent sends to its child processes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,13 @@ from streamfw.codec import Codec
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """A function to run. If `body` names the parameter for the body, the child decodes it. `position` is the
-    parameter's index, or None for a keyword. Each child calls `prepare` when it starts."""
+    """A handler that a child process imports by `module` and `name`. `where` names its subscriber in errors.
+
+    - `body`: the name of the parameter for the body, if the child decodes it with `codec`.
+    - `position`: that parameter's index, or None for a keyword.
+    - `jobs_per_process`: after this many calls, a child is replaced. None: never.
+    - `prepare`: each child calls it when it starts.
+    """
 
     where: str
     module: str

@@ -28,16 +28,17 @@ from itertools import compress
 from types import FrameType
 from typing import Final
 
-from streamfw.contracts.slot import Slot
+from streamfw.contracts.slot import WorkerState
 
-# A thread in asgiref waits for another thread, which would go on beside the next attempt.
-_SHARED: Final = ("streamfw", "logging", "loguru", "importlib", "asgiref", "psycopg_pool")
-_WITH_LOCKS: Final = ("threading", "queue")
-_WAITS: Final = ("wait", "join", "_wait_for_tstate_lock")  # of `threading`
-_WITH_FINALIZERS: Final = ("weakref", "_weakrefset")
-_AROUND_QUERIES: Final = "_warn_if_outside"  # of `orm.django_escapes`; it has no state, and every query passes it
-_CLEAR_EVERY: Final = 0.01  # seconds
-_frames: Final[Callable[[], dict[int, FrameType]]] = vars(sys)["_current_frames"]
+# Code in these packages has state that other tasks share, so it is never interrupted. A thread in asgiref waits for
+# another thread, which would go on beside the next attempt.
+_SHARED_PACKAGES: Final = ("streamfw", "logging", "loguru", "importlib", "asgiref", "psycopg_pool")
+_LOCK_MODULES: Final = ("threading", "queue")
+_WAIT_FUNCTIONS: Final = ("wait", "join", "_wait_for_tstate_lock")  # of `threading`; these may be interrupted
+_FINALIZER_MODULES: Final = ("weakref", "_weakrefset")
+_QUERY_WRAPPER: Final = "_warn_if_outside"  # of `orm.django_escapes`; it has no state, and every query passes it
+_CLEAR_INTERVAL: Final = 0.01  # seconds
+_frames_by_thread: Final[Callable[[], dict[int, FrameType]]] = vars(sys)["_current_frames"]
 _own_frame: Final[Callable[[], FrameType]] = vars(sys)["_getframe"]
 
 
@@ -48,57 +49,61 @@ class TaskCall:
         self.path = path
         self.in_child = in_child
         self.interrupted = False
-        self._thread = 0
-        self._needs_clearing = sys.version_info < (3, 12)
-        self._entry: FrameType | None = None
+        self._thread_id = 0
+        self._needs_clearing = sys.version_info < (3, 12)  # no thread clears the flag of Python 3.11 yet
+        self._entry_frame: FrameType | None = None  # the frame of `call` or `acall`, while the task runs
 
     def call(self, function: Callable[[], object]) -> object:
         """Call the task's function, which may be interrupted."""
-        self._thread = threading.get_ident()
-        self._entry = _own_frame()
+        self._thread_id = threading.get_ident()
+        self._entry_frame = _own_frame()
         try:
             return function()
         finally:
-            self._entry = None
+            self._entry_frame = None
             _receive_pending()
 
     async def acall(self, function: Callable[[], Awaitable[object]]) -> object:
         """Await the task's function, which may be interrupted while it blocks its event loop."""
-        self._thread = threading.get_ident()
-        self._entry = _own_frame()
+        self._thread_id = threading.get_ident()
+        self._entry_frame = _own_frame()
         try:
             return await function()
         finally:
-            self._entry = None
+            self._entry_frame = None
             _receive_pending()
 
     def interrupt(self) -> None:
         """Raise `TimeoutError` in the task, if that is safe now. It happens only once, so the task can clean up."""
-        innermost = _frames().get(self._thread)
+        innermost = _frames_by_thread().get(self._thread_id)
         if not self.interrupted and innermost is not None and self._is_in_task(innermost):
             if self._needs_clearing:
                 _thread.start_new_thread(self._keep_flag_clear, ())  # `threading` would install its tracer there
                 self._needs_clearing = False
-            self.interrupted = _raise_if_still_in(innermost, self._thread)
+            self.interrupted = _raise_if_still_in(innermost, self._thread_id)
 
     def _keep_flag_clear(self) -> None:
-        while self._entry is not None:
-            time.sleep(_CLEAR_EVERY)
+        """Clear Python 3.11's flag for pending exceptions until the task ends, by raising one in this thread."""
+        while self._entry_frame is not None:
+            time.sleep(_CLEAR_INTERVAL)
             with suppress(TimeoutError):
                 _exception_setter(threading.get_ident())(ctypes.py_object(TimeoutError))
                 _receive_pending()
 
     def _is_in_task(self, frame: FrameType) -> bool:
+        """Return whether a stack leads from `frame` up to the task's function, through no code that is unsafe
+        to break.
+        """
         if _is_using_lock(frame):
             return False
         while frame.f_back is not None and not (_is_shared(frame) or _is_finalizer(frame)):
             frame = frame.f_back
-            if frame is self._entry:
+            if frame is self._entry_frame:
                 return True
         return False
 
 
-TASK_CALLS: Final[dict[Slot, TaskCall]] = {}
+TASK_CALLS: Final[dict[WorkerState, TaskCall]] = {}
 """The task that each worker of this process runs now."""
 
 
@@ -107,31 +112,39 @@ def _package_of(frame: FrameType) -> str:
 
 
 def _is_using_lock(innermost: FrameType) -> bool:
-    """A `Condition` takes its lock in Python code, so an error there leaves it locked. Each `Queue` has one."""
-    return _package_of(innermost) in _WITH_LOCKS and innermost.f_code.co_name not in _WAITS
+    """Return whether the thread is inside the code of a lock, and not just waiting.
+
+    A `Condition` takes its lock in Python code, so an error there leaves it locked. Each `Queue` has one.
+    """
+    return _package_of(innermost) in _LOCK_MODULES and innermost.f_code.co_name not in _WAIT_FUNCTIONS
 
 
 def _is_finalizer(frame: FrameType) -> bool:
-    """Python ignores the error of a finalizer, so the task would go on."""
-    return _package_of(frame) in _WITH_FINALIZERS or frame.f_code.co_name == "__del__"
+    """Return whether a frame belongs to a finalizer. Python ignores the error of one, so the task would go on."""
+    return _package_of(frame) in _FINALIZER_MODULES or frame.f_code.co_name == "__del__"
 
 
 def _is_shared(frame: FrameType) -> bool:
+    """Return whether a frame belongs to code whose state other tasks share."""
     package = _package_of(frame)
-    return (package in _SHARED or package.startswith("streamfw_")) and frame.f_code.co_name != _AROUND_QUERIES
+    return (package in _SHARED_PACKAGES or package.startswith("streamfw_")) and frame.f_code.co_name != _QUERY_WRAPPER
 
 
 def _exception_setter(thread: int) -> Callable[[object], int]:
+    """Return a function that makes a thread raise the exception that it is given."""
     return partial(ctypes.pythonapi.PyThreadState_SetAsyncExc, ctypes.c_ulong(thread))
 
 
 def _raise_if_still_in(frame: FrameType, thread: int) -> bool:
-    """The iterators are lazy and written in C, so no other thread runs between the comparison and the raise."""
+    """Raise `TimeoutError` in a thread if `frame` is still its innermost one. Return whether that was done.
+
+    The iterators are lazy and written in C, so no other thread runs between the comparison and the raise.
+    """
     set_exception = _exception_setter(thread)
-    innermost = map(operator.methodcaller("get", thread), map(operator.call, [_frames]))
+    innermost = map(operator.methodcaller("get", thread), map(operator.call, [_frames_by_thread]))
     is_same = map(operator.is_, innermost, [frame])
     return any(map(set_exception, compress([ctypes.py_object(TimeoutError)], is_same)))
 
 
 def _receive_pending() -> None:
-    """Python raises a pending exception when it enters a function."""
+    """Do nothing. Python raises a pending exception when it enters a function, so a call receives it here."""

@@ -6,7 +6,12 @@ from typing import Protocol
 
 
 class ThreadCall(Protocol):
-    """The call of a handler in `thread`. With `left`, its worker's next cancellation no longer waits for the thread."""
+    """The call of a handler in a thread.
+
+    - `thread`: the thread's identifier.
+    - `ended`: the handler has returned or raised.
+    - `left`: if it is set, the worker's next cancellation no longer waits for the thread.
+    """
 
     thread: int
     ended: bool

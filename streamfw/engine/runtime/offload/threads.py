@@ -4,10 +4,10 @@ Theory of operation
     The threads come from anyio. There is a limit for the whole app. A thread cannot be cancelled. If its worker is
     cancelled, it waits for the thread, and the lease of the delivery is renewed until then. Afterwards the message has
     the outcome of the cancellation. So after a timeout the message has failed, even if the handler returned later.
-    After a drain or a handover, a handler that ends well has succeeded, because repeating its work helps nobody.
+    After a drain or a handover, a handler that returns has succeeded, because repeating its work helps nobody.
 
-    A cancellation may come before the thread has begun. Both sides take the job's lock, and the first one decides. The
-    lock is never released.
+    A cancellation may come before the thread has started the call. Both sides try to take the job's lock, and the first
+    one decides. The lock is never released.
 """
 
 from __future__ import annotations
@@ -22,37 +22,46 @@ from typing import Any
 
 from anyio import CancelScope
 
-from streamfw.brokerkit.store.host import HOST
-from streamfw.contracts.slot import CANCELLED, DRAIN, HANDOVER, SLOT, Slot
+from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.contracts.slot import (
+    CANCELLED_BY_DRAIN,
+    CANCELLED_BY_HANDOVER,
+    CANCELLED_BY_JOB,
+    CURRENT_WORKER,
+    WorkerState,
+)
 
-from .around import Around, around_call, wrap_calls
-from .kept_threads import KeptThread, KeptThreads
+from .around import CallWrapper, around_call, wrap_calls
+from .kept_threads import ReusedThread, ReusedThreads
 from .task_calls import TASK_CALLS
 from .thread_call import ThreadCall
 
-__all__ = ["Threads", "wrap_calls"]
+__all__ = ["ThreadRunner", "wrap_calls"]
 
 logger = logging.getLogger("streamfw")
-MOST_IDS = 5  # ids of a batch in a log record
+MAX_LOGGED_IDS = 5  # ids of a batch in a log record
 
 
-class Threads:
-    """Runs functions in threads of anyio, at most `limit` at a time. Or in the thread of a blocking test."""
+class ThreadRunner:
+    """Runs functions in threads of anyio, at most `limit` at a time, or else in the thread of a blocking test.
 
-    def __init__(self, limit: int, outliving: dict[Slot, ThreadCall] | None = None) -> None:
+    It keeps the calls whose workers were cancelled in `outliving`, until their threads end.
+    """
+
+    def __init__(self, limit: int, outliving: dict[WorkerState, ThreadCall] | None = None) -> None:
         self._limit = limit
-        self._host = HOST.get()
+        self._host = SYNC_TEST_THREAD.get()  # set if a blocking test runs the handlers in its own thread
         self._outliving = {} if outliving is None else outliving
-        self._limited: KeptThreads
-        self._unlimited: KeptThreads
+        self._limited: ReusedThreads
+        self._unlimited: ReusedThreads
 
     def open(self) -> None:
-        """Call it in the event loop that uses the threads."""
-        self._limited = KeptThreads(self._limit)
-        self._unlimited = KeptThreads(math.inf)
+        """Create the pools of threads. Call it in the event loop that uses them."""
+        self._limited = ReusedThreads(self._limit)
+        self._unlimited = ReusedThreads(math.inf)
 
     async def close(self) -> None:
-        """Call it when the workers have ended."""
+        """Give the idle threads back to anyio. Call it when the workers have ended."""
         await self._limited.close()
         await self._unlimited.close()
 
@@ -64,71 +73,75 @@ class Threads:
         kwargs: dict[str, Any],
         limited: bool = True,
     ) -> Any:
-        """Return or raise what `function` does, in a thread with a copy of this context."""
-        slot = SLOT.get(None)
-        if slot is not None:
-            slot.wait()
-            slot.share_turn()
-        source: KeptThread | asyncio.Task[None]
+        """Run `function` in a thread with a copy of this context, and return its result or raise its error.
+
+        `limited`: the thread counts against the limit. `where` names the subscriber in logs.
+        """
+        worker = CURRENT_WORKER.get(None)
+        if worker is not None:
+            worker.stop_clock()
+            worker.share_call_number()
+        runner: ReusedThread | asyncio.Task[None]
         driver: asyncio.Future[None]  # apart from this task, because the thread continues when this task is cancelled
-        end: Awaitable[object]
+        completion: Awaitable[object]
         if self._host is None:
-            job = _Job(function, args, kwargs, slot, around_call)
-            source = (self._limited if limited else self._unlimited).start(job.run)
-            driver = source.ended
-            end = source.waiter()
+            job = _ThreadJob(function, args, kwargs, worker, around_call)
+            runner = (self._limited if limited else self._unlimited).start(job.run)
+            driver = runner.call_done
+            completion = runner.waiter()
         else:
-            job = _Job(function, args, kwargs, slot, self._host.around_handler)
+            job = _ThreadJob(function, args, kwargs, worker, self._host.around_handler)
             driver = asyncio.get_running_loop().create_task(self._host.run_handler(job.run))
-            source = driver
-            end = asyncio.wait((driver,))
+            runner = driver
+            completion = asyncio.wait((driver,))
         try:
-            await end
-        except asyncio.CancelledError as cancelled:
-            if job.call_off():
-                source.cancel()
+            await completion
+        except asyncio.CancelledError as cancellation:
+            if job.cancel_if_unstarted():
+                runner.cancel()
                 raise
-            has_failed = DRAIN not in cancelled.args and HANDOVER not in cancelled.args
+            has_failed = CANCELLED_BY_DRAIN not in cancellation.args and CANCELLED_BY_HANDOVER not in cancellation.args
             if has_failed:
-                self._tell(where, slot, cancelled)
-            if slot is not None:
-                self._outliving[slot] = job
-            await _outlive(driver, job)
-            if slot is not None:
-                self._outliving.pop(slot, None)
+                self._warn_of_running_thread(where, worker, cancellation)
+            if worker is not None:
+                self._outliving[worker] = job
+            await _wait_for_thread(driver, job)
+            if worker is not None:
+                self._outliving.pop(worker, None)
             if has_failed or job.left:
                 raise
-        if driver.cancelled() and not job.call_off():  # cancelled with all tasks of the loop
-            await _outlive(driver, job)
+        if driver.cancelled() and not job.cancel_if_unstarted():  # cancelled with all tasks of the loop
+            await _wait_for_thread(driver, job)
         if not job.ended:
             driver.result()  # raises if no thread could be started
         return job.result(where)
 
     @staticmethod
-    def _tell(where: str, slot: Slot | None, cancellation: asyncio.CancelledError) -> None:
-        task = None if slot is None else TASK_CALLS.get(slot)
+    def _warn_of_running_thread(where: str, worker: WorkerState | None, cancellation: asyncio.CancelledError) -> None:
+        """Log that a cancelled handler goes on in its thread, unless that thread only waits for a child process."""
+        task = None if worker is None else TASK_CALLS.get(worker)
         if task is not None and task.in_child:
             return
-        why = ""
-        if CANCELLED in cancellation.args:
-            why = " with its job"
-        elif slot is not None and slot.expired:
-            why = " by its timeout"
+        cause = ""
+        if CANCELLED_BY_JOB in cancellation.args:
+            cause = " with its job"
+        elif worker is not None and worker.has_timed_out:
+            cause = " by its timeout"
         logger.warning(
             "%s: message %s was cancelled%s, but its thread cannot be stopped, so the worker waits for that thread",
             where,
-            slot.shown_ids(MOST_IDS) if slot is not None else "",
-            why,
-            extra={"subscriber": where, "message_ids": slot.message_ids if slot is not None else []},
+            worker.format_ids(MAX_LOGGED_IDS) if worker is not None else "",
+            cause,
+            extra={"subscriber": where, "message_ids": worker.message_ids if worker is not None else []},
         )
 
 
-async def _outlive(driver: asyncio.Future[None], job: _Job) -> None:
+async def _wait_for_thread(driver: asyncio.Future[None], job: _ThreadJob) -> None:
     """Wait until the thread has ended, even if cancelled several times."""
-    with CancelScope(shield=True):  # protects from anyio's scopes, which cancel again at every turn of the loop
+    with CancelScope(shield=True):  # protects from anyio's scopes, which cancel again at every iteration of the loop
         while not (job.ended or job.left):
             try:
-                if driver.done():  # the loop goes down, so nothing will report the end
+                if driver.done():  # the loop is shutting down, so nothing will report the end
                     await asyncio.sleep(0.05)
                 else:
                     await asyncio.wait((driver,))
@@ -136,8 +149,8 @@ async def _outlive(driver: asyncio.Future[None], job: _Job) -> None:
                 pass
 
 
-class _Job:
-    """One call in a thread."""
+class _ThreadJob:
+    """One call in a thread. Implements `ThreadCall`."""
 
     __slots__ = (
         "_args",
@@ -147,7 +160,7 @@ class _Job:
         "_kwargs",
         "_result",
         "_slot",
-        "_turn",
+        "_start_lock",
         "ended",
         "left",
         "thread",
@@ -158,43 +171,43 @@ class _Job:
         function: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        slot: Slot | None,
-        around: Around,
+        worker: WorkerState | None,
+        around: CallWrapper,
     ) -> None:
         self._function = function
         self._args = args
         self._kwargs = kwargs
-        self._slot = slot
+        self._slot = worker
         self._around = around
-        self._turn = threading.Lock()  # taken by the thread when it begins, or by the cancellation
+        self._start_lock = threading.Lock()  # taken by the thread when it starts the call, or by the cancellation
         self._result: Any = None
         self._error: BaseException | None = None
-        self.ended = False
-        self.left = False
-        self.thread = 0
+        self.ended = False  # the function has returned or raised
+        self.left = False  # the worker no longer waits for it
+        self.thread = 0  # the identifier of the thread, once the call has started
 
-    def call_off(self) -> bool:
-        """Return True if the call has not begun and never will."""
-        return self._turn.acquire(blocking=False)
+    def cancel_if_unstarted(self) -> bool:
+        """Cancel the call if it has not started, and return whether that was so. It will never start then."""
+        return self._start_lock.acquire(blocking=False)
 
     def run(self) -> None:
-        """Runs in the thread."""
-        if not self._turn.acquire(blocking=False):
+        """Call the function, and keep its result or error. Runs in the thread."""
+        if not self._start_lock.acquire(blocking=False):
             return
-        slot = self._slot
+        worker = self._slot
         self.thread = threading.get_ident()
-        if slot is not None:
-            slot.begin(in_thread=True)
+        if worker is not None:
+            worker.start_clock(in_thread=True)
         try:
-            if slot is not None and slot.deadline:
-                slot.end_waiting()
+            if worker is not None and worker.deadline:
+                worker.check_deadline_once()
             with self._around():
                 self._result = self._function(*self._args, **self._kwargs)
         except BaseException as error:  # raised again in the loop
             self._error = error
         finally:
-            if slot is not None:
-                slot.end_thread()
+            if worker is not None:
+                worker.record_thread_end()
             self.ended = True
 
     def result(self, where: str) -> Any:

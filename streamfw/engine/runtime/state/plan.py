@@ -1,4 +1,4 @@
-"""The plan and the counters of a pump."""
+"""The plan of a pump (the loop of one subscriber), which the build of an app makes, and the pump's counters."""
 
 from __future__ import annotations
 
@@ -16,69 +16,74 @@ from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch
 from streamfw.vocabulary.middleware import Call
 
-from .streak import Streak
+from .streak import FailureStreak
 
-__all__ = ["Counters", "Plan", "Recorder", "Sharing", "Watch"]
+__all__ = ["CommitSharing", "FetchObserver", "OutcomeRecorder", "PumpCounters", "PumpPlan"]
 
-Watch: TypeAlias = Callable[[Sequence[Delivery]], bool]
-"""Looks at the deliveries of a fetch, and returns whether it wants to see more."""
+FetchObserver: TypeAlias = Callable[[Sequence[Delivery]], bool]
+"""Inspects the deliveries of a fetch, and returns whether it wants to see more."""
 
 
-class Sharing(msgspec.Struct, frozen=True):
-    """Handlers share a commit for `within` seconds. `transaction` wraps the call of a group, of up to `Plan.batch`."""
+class CommitSharing(msgspec.Struct, frozen=True):
+    """The settings of ``commit=SharedCommit(..)``.
+
+    Handlers share a commit for `within` seconds. `transaction` wraps the call of a group, whose size `PumpPlan.batch`
+    limits.
+    """
 
     within: float
     transaction: Callable[[Call], Call]
 
 
-class Recorder(Protocol):
-    """Stores how the deliveries of a pump end, before their source learns it. The pump sets `ready`."""
+class OutcomeRecorder(Protocol):
+    """Stores the outcomes of a pump's deliveries before their source learns them, as the records of jobs need.
+
+    The pump sets `ready` to the messages that wait for a worker.
+    """
 
     ready: Iterable[Delivery]
 
-    def note(self, delivery: Delivery, outcome: Outcome) -> Outcome:
-        """Note any outcome but `ACK`, also if no handler has run. Return it, perhaps with more details."""
+    def record(self, delivery: Delivery, outcome: Outcome) -> Outcome:
+        """Record any outcome but `ACK`, also if no handler has run. Return it, perhaps with more details."""
 
     async def store(self, settlements: Sequence[Settlement]) -> None:
-        """Store what was noted, and the acknowledgements among these. Raises `BrokerError`, and may be repeated."""
+        """Store what was recorded, and the acknowledgements among these. Raises `BrokerError`, and may be repeated."""
 
 
-class Plan(msgspec.Struct, kw_only=True):
-    """Everything that the pump of one subscriber needs. Decided at build. Without `expired`, no message expires.
+class PumpPlan(msgspec.Struct, kw_only=True):
+    """Everything that the pump of one subscriber needs. It is decided at build."""
 
-    `stores_attempts`: the broker promises that a message keeps its count of attempts when it leaves the process.
-    `watches`: those that have not ended. The pumps before and after a pause share the list.
-    """
-
-    where: str
+    where: str  # names the subscriber in logs and errors
     subscription: Subscription
     capabilities: Capabilities
-    call: Call
-    policy: Policy
+    call: Call  # the handler inside all its layers
+    policy: Policy  # turns the result of a call into an outcome
     workers: int = 1
     batch: Batch | None = None
     has_middleware: bool = False
-    transactional: bool = False
-    sharing: Sharing | None = None
+    transactional: bool = False  # the handler runs in a transaction
+    sharing: CommitSharing | None = None  # set if several handlers share a commit
+    # Decodes each body of a batch; None: the handler takes the messages.
     decode: Callable[[object], object] | None = None
-    timeout: float | None = None
-    max_age: float | None = None
-    expired: type[Drop | DeadLetter] | None = None
-    prefetch: int | None = None
-    max_bytes: int = 64 * 1024 * 1024
-    held: int = 10_000
-    retries_hold_key: bool = True
-    stores_attempts: bool = False
+    timeout: float | None = None  # seconds for one call
+    max_age: float | None = None  # seconds from a message's due time until it expires
+    expired: type[Drop | DeadLetter] | None = None  # what an expired message becomes; None: no message expires
+    prefetch: int | None = None  # the user's fixed size; None: it adapts
+    max_bytes: int = 64 * 1024 * 1024  # of all fetched bodies
+    held: int = 10_000  # how many messages may wait for a retry or a limit, or behind one that does
+    retries_hold_key: bool = True  # with an order, the later messages of a key wait behind a retry
+    stores_attempts: bool = False  # the broker promises that a message keeps its count when it leaves the process
     limiter: Limiter | None = None
-    recorder: Recorder | None = None
-    streak: Streak | None = None
+    recorder: OutcomeRecorder | None = None
+    streak: FailureStreak | None = None
+    # Publishes a dead letter, for a source that cannot move one.
     dead_letter: Callable[[Delivery, DeadLetter], Awaitable[None]] | None = None
-    watches: list[Watch] = []
+    watches: list[FetchObserver] = []  # those that have not ended; the pumps before and after a pause share the list
     clock: Callable[[], float] = time.monotonic
     reachability: Reachability = msgspec.field(default_factory=Reachability)
 
 
-class Counters(msgspec.Struct):
+class PumpCounters(msgspec.Struct):
     """Counts of one pump. Updated once per group, or in rare cases.
 
     - `settled`: settlements that the source accepted. `acked`: those for which a handler had acknowledged the message.
@@ -99,10 +104,10 @@ class Counters(msgspec.Struct):
     reopened: int = 0
 
     @classmethod
-    def sum(cls, counters: Iterable[Counters]) -> Counters:
-        """Return the sum of several."""
+    def sum(cls, counters: Iterable[PumpCounters]) -> PumpCounters:
+        """Return the sum of several pumps' counters."""
         total = cls()
-        for one in counters:
+        for addend in counters:
             for name in cls.__struct_fields__:
-                setattr(total, name, getattr(total, name) + getattr(one, name))
+                setattr(total, name, getattr(total, name) + getattr(addend, name))
         return total

@@ -1,4 +1,4 @@
-"""The current problems of a pump."""
+"""The current problems of a pump (the loop of one subscriber), which health reports until they are over."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from streamfw.errors import BrokerError
 from streamfw.observe.logs import SubscriberLog
 
-OPENING: Final = "starting handlers"
+STARTING_HANDLERS: Final = "starting handlers"
 """The activity that fails if a handler's transaction cannot be opened, or if its codec is unavailable."""
 
 
@@ -19,8 +19,8 @@ class Troubles(dict[str, BaseException]):
         super().__init__()
         self._log = log
 
-    def note(self, activity: str, error: BaseException | None) -> None:
-        """Note and log that an activity has failed. An `error` of None means that the activity works again.
+    def record(self, activity: str, error: BaseException | None) -> None:
+        """Record and log that an activity has failed. An `error` of None means that the activity works again.
 
         While an activity keeps failing, further errors of the broker are not logged.
         """

@@ -19,7 +19,7 @@ from streamfw.contracts.administration import RetryingMessage
 from streamfw.observe.diagnosis import WaitingRetry
 from streamfw.util.printable import one_line
 
-MOST_RETRIES = 1000
+MAX_KNOWN_RETRIES = 1000
 
 
 class KnownRetries:
@@ -31,13 +31,14 @@ class KnownRetries:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.by_id: dict[str, WaitingRetry] = {}  # Each `due` is a time of `clock`.
-        self.has_forgotten = False  # the latest list lacked a retry, which its source may have stored just after that
+        # The latest list lacked a retry, which its source may have stored just after that.
+        self.has_dropped_missing = False
         self._listed: set[str] = set()  # the message ids in the broker's latest list of retries
         # The number of each message's next attempt, and its last error. An entry stays while that attempt runs.
         self._errors: dict[str, tuple[int, str]] = {}
 
     def add(self, delivery: Delivery, attempt: int, seconds: float, holds_key: bool) -> None:
-        """Note that attempt number `attempt` of a delivery is due in `seconds`."""
+        """Record that attempt number `attempt` of a delivery is due in `seconds`."""
         self.by_id.pop(delivery.message_id, None)
         self.by_id[delivery.message_id] = WaitingRetry(
             message_id=delivery.message_id,
@@ -47,11 +48,11 @@ class KnownRetries:
             due=self._clock() + seconds,
             holds_key=holds_key and delivery.key is not None,
         )
-        if len(self.by_id) > MOST_RETRIES:
+        if len(self.by_id) > MAX_KNOWN_RETRIES:
             del self.by_id[next(iter(self.by_id))]
         self._errors.pop(delivery.message_id, None)
         self._errors[delivery.message_id] = attempt, delivery.last_error
-        if len(self._errors) > MOST_RETRIES:
+        if len(self._errors) > MAX_KNOWN_RETRIES:
             del self._errors[next(iter(self._errors))]
 
     def last_error(self, delivery: Delivery) -> str:
@@ -67,31 +68,35 @@ class KnownRetries:
         """Return whether this process has retried the message, also if that has used no attempt."""
         return delivery.message_id in self._errors
 
-    def in_broker(self, here: Iterable[Delivery]) -> list[WaitingRetry]:
-        """Return the retries that the broker must have by now. The deliveries in `here` are still in this process."""
-        kept = {one.message_id for one in here}
-        return [one for one in self.by_id.values() if one.message_id not in kept]
+    def expected_in_broker(self, in_process: Iterable[Delivery]) -> list[WaitingRetry]:
+        """Return the retries that the broker must have by now.
 
-    def take_over(self, stored: Sequence[RetryingMessage], complete: bool, expected: Iterable[WaitingRetry]) -> None:
+        The deliveries in `in_process` are still in this process.
+        """
+        local_ids = {delivery.message_id for delivery in in_process}
+        return [retry for retry in self.by_id.values() if retry.message_id not in local_ids]
+
+    def merge_stored(self, stored: Sequence[RetryingMessage], complete: bool, expected: Iterable[WaitingRetry]) -> None:
         """Add the retries that the broker lists in `stored`, such as those of an earlier process.
 
-        `expected` is what `in_broker` returned before the broker was asked, because the list says nothing about later
-        retries. Forget the expected retries that the list lacks: an operator may have removed them, or another process
-        may have taken them early. If the list is not `complete`, forget only those that were in the previous list.
+        `expected` is what `expected_in_broker` returned before the broker was queried, because the list says nothing
+        about later retries. Forget the expected retries that the list lacks: an operator may have removed them, or
+        another process may have taken them early. If the list is not `complete`, forget only those that were in the
+        previous list.
         """
         previous = self._listed
-        self._listed = {one.message_id for one in stored}
-        self.has_forgotten = False
+        self._listed = {message.message_id for message in stored}
+        self.has_dropped_missing = False
         for retry in expected:
             is_missing = retry.message_id not in self._listed and (complete or retry.message_id in previous)
             if is_missing and self.by_id.get(retry.message_id) is retry:
                 del self.by_id[retry.message_id]
-                self.has_forgotten = True
-        for one in stored:
-            known = self.by_id.get(one.message_id)
-            if known is None or known.attempt < one.attempt:
-                due = self._clock() + one.due - time.time()
-                self.by_id[one.message_id] = msgspec.structs.replace(WaitingRetry.of(one), due=due)
+                self.has_dropped_missing = True
+        for message in stored:
+            known_retry = self.by_id.get(message.message_id)
+            if known_retry is None or known_retry.attempt < message.attempt:
+                due = self._clock() + message.due - time.time()
+                self.by_id[message.message_id] = msgspec.structs.replace(WaitingRetry.of(message), due=due)
 
     def forget(self, fetched: Sequence[Delivery]) -> None:
         """Forget the retries that are due, and those of deliveries that have come back, perhaps early."""
@@ -104,6 +109,6 @@ class KnownRetries:
     def waiting(self) -> list[WaitingRetry]:
         """Return the retries that are not due yet, each with its `due` as a Unix time."""
         now = self._clock()
-        today = time.time()
-        waiting = [one for one in list(self.by_id.values()) if one.due > now]
-        return [msgspec.structs.replace(one, due=today + one.due - now) for one in waiting]
+        unix_now = time.time()
+        waiting = [retry for retry in list(self.by_id.values()) if retry.due > now]
+        return [msgspec.structs.replace(retry, due=unix_now + retry.due - now) for retry in waiting]

@@ -1,15 +1,18 @@
-"""Lanes keep deliveries of one key in order. They also hold deliveries that wait for a retry.
+"""Keeps the deliveries of one key in order, and keeps deliveries during the delay before their next attempt.
+
+A *lane* is the fetched deliveries of one key or partition (`Delivery.lane`), which run one after another. A delivery is
+*parked* while an earlier one has its lane, and *delayed* while it waits for a timer, because of a retry or a limit.
 
 Theory of operation
-    A lane exists while one of its messages is running, parked or waiting. ``table[lane]`` is None, or the deque of the
-    messages parked behind. A worker takes a lane only when it takes the message. So a key with one message costs one
-    dict entry and no queue. While messages are parked, the lane stays with its worker. A message that waits for a retry
-    keeps its lane until its timer ends.
+    A lane is active while one of its messages is running, parked or delayed. ``active[lane]`` is None, or the deque of
+    the messages parked behind. A worker takes a lane only when it takes the message. So a key with one message costs
+    one dict entry and no queue. While messages are parked, the lane stays with its worker. A message that waits for a
+    retry keeps its lane until its timer ends.
 
     The same timers serve sources that cannot take back a single message. Then there may be no lane. A message may also
-    give up its lane while it waits, so that later ones pass it.
+    give up its lane while it is delayed, so that later ones pass it.
 
-    `held` counts the messages that wait, and those parked behind them. They do not use up the prefetch, but have a
+    `Lanes.held` counts the delayed messages, and those parked behind them. They do not use up the prefetch, but have a
     limit of their own.
 """
 
@@ -26,174 +29,183 @@ __all__ = ["Lanes"]
 
 
 class Lanes:
-    """The lanes of one pump. `again` is called with a delivery when its time has come, by `clock`."""
+    """The lanes and the delayed deliveries of one pump. `on_due` is called with a delivery when its delay ends."""
 
-    __slots__ = ("_again", "_clock", "_passed", "_timers", "held", "retries", "table", "waiting")
+    __slots__ = ("_clock", "_ids_without_lane", "_on_due", "_timers", "active", "delayed_lanes", "held", "retry_ids")
 
-    def __init__(self, again: Callable[[Delivery], None], clock: Callable[[], float] = time.monotonic) -> None:
-        self.table: dict[Hashable, deque[Delivery] | None] = {}
-        self.waiting: set[Hashable] = set()  # lanes whose first message waits for its timer
-        self.held = 0
-        self.retries: set[int] = set()  # the messages that wait after a failure, and not for a limit
-        self._passed: set[int] = set()  # waiting messages that have given up their lanes
+    def __init__(self, on_due: Callable[[Delivery], None], clock: Callable[[], float] = time.monotonic) -> None:
+        # The lanes that are taken, each with its parked messages.
+        self.active: dict[Hashable, deque[Delivery] | None] = {}
+        self.delayed_lanes: set[Hashable] = set()  # the lanes whose first message is delayed
+        self.held = 0  # the number of delayed messages, and of those parked behind them
+        # The `id` of each delivery that is delayed after a failure, and not for a limit.
+        self.retry_ids: set[int] = set()
+        self._ids_without_lane: set[int] = set()  # the `id` of each delayed delivery that has given up its lane
+        # By `id`: the timer, the delivery, and its due time by `clock`.
         self._timers: dict[int, tuple[asyncio.TimerHandle, Delivery, float]] = {}
-        self._again = again
+        self._on_due = on_due
         self._clock = clock
 
     def park(self, lane: Hashable, delivery: Delivery) -> None:
         """Put a delivery behind those of its lane."""
-        parked = self.table[lane]
+        parked = self.active[lane]
         if parked is None:
-            parked = self.table[lane] = deque()
+            parked = self.active[lane] = deque()
         parked.append(delivery)
-        if lane in self.waiting:
+        if lane in self.delayed_lanes:
             self.held += 1
 
-    def put_first(self, lane: Hashable, deliveries: Sequence[Delivery]) -> None:
+    def park_first(self, lane: Hashable, deliveries: Sequence[Delivery]) -> None:
         """Put deliveries behind the one that has the lane, and before the parked ones."""
-        parked = self.table[lane]
+        parked = self.active[lane]
         if parked is None:
-            parked = self.table[lane] = deque()
+            parked = self.active[lane] = deque()
         parked.extendleft(reversed(deliveries))
-        if lane in self.waiting:
+        if lane in self.delayed_lanes:
             self.held += len(deliveries)
 
-    def wait(self, delivery: Delivery, seconds: float, keeps_lane: bool = True, retry: bool = True) -> None:
-        """Keep `delivery` for `seconds`, then pass it to `again`. Without `keeps_lane`, its worker gives up the
-        lane."""
+    def delay(self, delivery: Delivery, seconds: float, keeps_lane: bool = True, retry: bool = True) -> None:
+        """Keep `delivery` for `seconds`, and then pass it to `on_due`.
+
+        Without `keeps_lane`, its worker gives up the lane. `retry` is false if it does not wait because of a failure.
+        """
         lane = delivery.lane
         self.held += 1
         if retry:
-            self.retries.add(id(delivery))
+            self.retry_ids.add(id(delivery))
         if not keeps_lane:
-            self._passed.add(id(delivery))
+            self._ids_without_lane.add(id(delivery))
         elif lane is not None:
-            self.waiting.add(lane)
-            self.held += len(self.table.get(lane) or ())
+            self.delayed_lanes.add(lane)
+            self.held += len(self.active.get(lane) or ())
         self._set_timer(delivery, self._clock() + seconds)
 
     def _set_timer(self, delivery: Delivery, due: float) -> None:
-        pause = max(0.0, due - self._clock())
-        timer = asyncio.get_running_loop().call_later(pause, self._due, delivery, due)
+        seconds = max(0.0, due - self._clock())
+        timer = asyncio.get_running_loop().call_later(seconds, self._on_timer, delivery, due)
         self._timers[id(delivery)] = (timer, delivery, due)
 
-    def _due(self, delivery: Delivery, due: float) -> None:
+    def _on_timer(self, delivery: Delivery, due: float) -> None:
         if self._clock() < due:
-            # Timers of uvloop may be early, because it counts whole milliseconds from the start of this turn of the
-            # loop.
+            # Timers of uvloop may be early, because it counts whole milliseconds from the start of this iteration of
+            # the loop.
             self._set_timer(delivery, due)
             return
         del self._timers[id(delivery)]
-        self._unhold(delivery)
-        self._again(delivery)
+        self._uncount_held(delivery)
+        self._on_due(delivery)
 
-    def now(self, delivery: Delivery) -> bool:
-        """Stop waiting for `delivery`, and pass it to `again`. Return False if it does not wait any more."""
-        waiting = self._timers.pop(id(delivery), None)
-        if waiting is None or waiting[1] is not delivery:
+    def end_delay(self, delivery: Delivery) -> bool:
+        """End the delay of `delivery` now, and pass it to `on_due`. Return False if it is not delayed any more."""
+        entry = self._timers.pop(id(delivery), None)
+        if entry is None or entry[1] is not delivery:
             return False
-        waiting[0].cancel()
-        self._unhold(delivery)
-        self._again(delivery)
+        entry[0].cancel()
+        self._uncount_held(delivery)
+        self._on_due(delivery)
         return True
 
-    def pause_left(self, delivery: Delivery) -> float:
+    def delay_left(self, delivery: Delivery) -> float:
         """Return the seconds until a waiting retry is due, or 0."""
-        if id(delivery) not in self.retries:
+        if id(delivery) not in self.retry_ids:
             return 0.0
         return max(0.0, self._timers[id(delivery)][2] - self._clock())
 
-    def with_timers(self) -> dict[int, Delivery]:
+    def delayed_by_id(self) -> dict[int, Delivery]:
         """Return the deliveries that wait for a retry or a limit, by their `id`."""
         return {key: delivery for key, (_, delivery, _) in self._timers.items()}
 
-    def waiting_for_timers(self, with_retries: bool) -> list[Delivery]:
+    def delayed_deliveries(self, with_retries: bool) -> list[Delivery]:
         """Return the deliveries that wait for a limit, and `with_retries` the others too. Thread-safe."""
         timers = list(self._timers.values())
-        return [one for _, one, _ in timers if with_retries or id(one) not in self.retries]
+        return [delivery for _, delivery, _ in timers if with_retries or id(delivery) not in self.retry_ids]
 
-    def largest_wait(self) -> tuple[Delivery, int] | None:
-        """Return a waiting delivery of the key with the most held messages, and their number."""
+    def most_held_key(self) -> tuple[Delivery, int] | None:
+        """Return a delayed delivery of the key with the most held messages, and their number."""
         counts: Counter[Hashable] = Counter()
         first: dict[Hashable, Delivery] = {}
         for _, delivery, _ in list(self._timers.values()):
             key = id(delivery) if delivery.key is None else delivery.key
             first.setdefault(key, delivery)
             counts[key] += 1
-            if id(delivery) not in self._passed:
-                counts[key] += len(self.table.get(delivery.lane) or ())
+            if id(delivery) not in self._ids_without_lane:
+                counts[key] += len(self.active.get(delivery.lane) or ())
         if not counts:
             return None
         largest, count = counts.most_common(1)[0]
         return first[largest], count
 
-    def has_lane(self, delivery: Delivery) -> bool:
-        """Return whether a delivery that has waited still has its lane. To be asked once."""
-        passed = id(delivery) in self._passed
-        self._passed.discard(id(delivery))
-        return not passed
+    def pop_has_lane(self, delivery: Delivery) -> bool:
+        """Return whether a delivery whose delay has ended still has its lane. It tells so only once for each delay."""
+        gave_up_lane = id(delivery) in self._ids_without_lane
+        self._ids_without_lane.discard(id(delivery))
+        return not gave_up_lane
 
-    def _unhold(self, delivery: Delivery) -> None:
+    def _uncount_held(self, delivery: Delivery) -> None:
+        """Stop counting a delivery whose delay has ended, and the messages parked behind it, as held."""
         self.held -= 1
-        self.retries.discard(id(delivery))
-        if delivery.lane is not None and id(delivery) not in self._passed:
-            self.waiting.discard(delivery.lane)
-            self.held -= len(self.table.get(delivery.lane) or ())
+        self.retry_ids.discard(id(delivery))
+        if delivery.lane is not None and id(delivery) not in self._ids_without_lane:
+            self.delayed_lanes.discard(delivery.lane)
+            self.held -= len(self.active.get(delivery.lane) or ())
 
-    def reopen(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Give up the lanes of `deliveries`, none of which waits. Return the parked messages in order."""
+    def free_lanes(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Give up the lanes of `deliveries`, none of which is delayed. Return the parked messages in order."""
         lanes = dict.fromkeys(delivery.lane for delivery in deliveries)
-        return [parked for lane in lanes if lane is not None for parked in self.table.pop(lane, None) or ()]
+        return [parked for lane in lanes if lane is not None for parked in self.active.pop(lane, None) or ()]
 
     def take_parked(self) -> list[Delivery]:
         """Empty the queue of every lane. The lanes keep their owners. The order within each lane is kept."""
         parked: list[Delivery] = []
-        for lane, queue in self.table.items():
+        for lane, queue in self.active.items():
             if queue:
                 parked.extend(queue)
-                if lane in self.waiting:
+                if lane in self.delayed_lanes:
                     self.held -= len(queue)
                 queue.clear()
         return parked
 
-    def cancel(self, drop: Callable[[Delivery], bool]) -> tuple[list[Delivery], list[Delivery]]:
-        """Stop waiting for matching deliveries. Return them, and the messages parked behind them, whose lanes are given
-        up."""
-        gone = [delivery for _, delivery, _ in self._timers.values() if drop(delivery)]
-        for delivery in gone:
+    def cancel_delays(self, drop: Callable[[Delivery], bool]) -> tuple[list[Delivery], list[Delivery]]:
+        """Cancel the delays of matching deliveries, and give up their lanes.
+
+        Return these deliveries, and the messages that were parked behind them.
+        """
+        dropped = [delivery for _, delivery, _ in self._timers.values() if drop(delivery)]
+        for delivery in dropped:
             self._timers.pop(id(delivery))[0].cancel()
-            self._unhold(delivery)
-        return gone, self.reopen([delivery for delivery in gone if self.has_lane(delivery)])
+            self._uncount_held(delivery)
+        return dropped, self.free_lanes([delivery for delivery in dropped if self.pop_has_lane(delivery)])
 
-    def take_waiting(
-        self, wanted: Callable[[Delivery], bool], for_limit: Callable[[Delivery], float] = lambda _: 0.0
+    def take_delayed(
+        self, wanted: Callable[[Delivery], bool], delay_for_limit: Callable[[Delivery], float] = lambda _: 0.0
     ) -> list[Waiting]:
-        """Stop waiting for matching deliveries. Return them with the rest of their pauses. Call `take_parked` first.
+        """Cancel the delays of matching deliveries, and return them with the rest of their delays.
 
-        `for_limit` returns the pause of one that waits for a limit, which does not end by its timer.
+        Call `take_parked` first. `delay_for_limit` returns the delay of one that waits for a limit, which does not end
+        by its timer.
         """
         taken = {
             key: Waiting(
                 delivery,
-                self.pause_left(delivery) if key in self.retries else for_limit(delivery),
-                delivery.lane is not None and key not in self._passed,
+                self.delay_left(delivery) if key in self.retry_ids else delay_for_limit(delivery),
+                delivery.lane is not None and key not in self._ids_without_lane,
             )
             for key, (_, delivery, _) in self._timers.items()
             if not delivery.lost and wanted(delivery)
         }
-        self.cancel(lambda delivery: id(delivery) in taken)
+        self.cancel_delays(lambda delivery: id(delivery) in taken)
         return list(taken.values())
 
     @property
-    def behind(self) -> int:
+    def parked_behind_running(self) -> int:
         """The number of messages parked behind a running one. Those behind a retry do not count."""
-        return sum(len(queue) for lane, queue in self.table.items() if queue and lane not in self.waiting)
+        return sum(len(queue) for lane, queue in self.active.items() if queue and lane not in self.delayed_lanes)
 
-    def first_behind(self) -> Sequence[Delivery]:
+    def first_parked_queue(self) -> Sequence[Delivery]:
         """Return the parked messages of one lane that does not wait for a timer, or nothing."""
-        return next((queue for lane, queue in self.table.items() if queue and lane not in self.waiting), ())
+        return next((queue for lane, queue in self.active.items() if queue and lane not in self.delayed_lanes), ())
 
     @property
-    def parked(self) -> int:
+    def parked_count(self) -> int:
         """The number of parked messages. Counted on request, so messages do not pay for it."""
-        return sum(len(queue) for queue in self.table.values() if queue)
+        return sum(len(queue) for queue in self.active.values() if queue)

@@ -1,11 +1,11 @@
-"""Workers for handlers that take a list.
+"""Workers for handlers that take a list. They replace the loop of `WorkerPool`, and share the rest with it.
 
-A worker takes up to `Batch.size` messages. If it has fewer, it waits `Batch.wait` seconds for more. It decodes each
-message and calls the handler once. A message that cannot be decoded is settled alone and leaves the batch.
+A worker takes up to `Batch.size` messages. If it has fewer, it *lingers*: it waits `Batch.wait` seconds for more. It
+decodes each message and calls the handler once. A message that cannot be decoded is settled alone and leaves the batch.
 
-All messages of a batch have the same bundle (a partition of a log). Others stay ready. A batch takes the lanes of all
-its messages. It may contain several messages of one lane, in order.
-`streamfw.outcome` decides which of them come again.
+All messages of a batch have the same bundle (a partition of a log). Others stay ready. A batch takes the lanes (keys)
+of all its messages. It may contain several messages of one lane, in order. `streamfw.outcome` decides which of them
+come again. A message in `Policy.suspects` runs in a batch of its own.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Any
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.engine.runtime.waiting.lanes import Lanes
 from streamfw.errors import CodecUnavailable
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, NotYet, Outcome
 from streamfw.outcome.asking import BATCH_CALL, BatchCall
-from streamfw.outcome.deciding import Ending, Options, Verdict, in_key_order
+from streamfw.outcome.deciding import Ending, Options, Verdict, keep_key_order
 from streamfw.outcome.reading import Uncalled
 
-from .context import clean_context, unchanged
-from .workers import PoolEvents, Slot, WorkerPool
+from .context import baseline_context, context_if_unchanged
+from .workers import PoolCallbacks, WorkerPool, WorkerState
 
 __all__ = ["BatchWorkerPool"]
 
@@ -35,65 +35,71 @@ __all__ = ["BatchWorkerPool"]
 class BatchWorkerPool(WorkerPool):
     """A worker pool for batches."""
 
-    def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
-        super().__init__(plan, lanes, events, to_settle, done)
+    def __init__(
+        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+    ) -> None:
+        super().__init__(plan, lanes, events, settle_signal, settle_queue)
         assert plan.batch is not None
         self.batch = plan.batch
         self.decode = plan.decode
+        # The handler's transaction commits a position in a log.
         self._commits_position = plan.subscription.transactional and plan.capabilities.settlement == "positional"
         self._transactional = plan.transactional
         self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
-        self.hurries = 0
+        self.hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
         self._has_lingered = False  # The next batch has had its wait, and then found its template's workers busy.
         # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
         # into none of their batches are left for an idle worker.
         self.lingering: set[Signal] = set()
 
     def hurry(self) -> None:
-        """Let waiting workers begin with the messages that they have."""
-        self.hurries += 1
-        while self.idle:
-            self.idle.pop().set()
+        """Let lingering workers start with the messages that they have."""
+        self.hurry_count += 1
+        while self.idle_signals:
+            self.idle_signals.pop().set()
         self._wake_lingering()
 
     def _wake_lingering(self) -> None:
         for woken in self.lingering:
             woken.set()
 
-    def arrive(self, batch: Sequence[Delivery]) -> None:
-        """See `WorkerPool.arrive`."""
+    def enqueue(self, batch: Sequence[Delivery]) -> None:
+        """Put fetched messages behind all others. Lingering workers get them first."""
         self._wake_lingering()
-        super().arrive(batch)
+        super().enqueue(batch)
 
-    def front(self, deliveries: list[Delivery]) -> None:
-        """See `WorkerPool.front`."""
+    def enqueue_first(self, deliveries: list[Delivery]) -> None:
+        """Put deliveries before all other ready ones. Lingering workers get them first."""
         self._wake_lingering()
-        super().front(deliveries)
+        super().enqueue_first(deliveries)
 
-    def abandon(self) -> None:
-        """See `WorkerPool.abandon`."""
-        super().abandon()
+    def discard_unstarted(self) -> None:
+        """Start nothing more, and end the lingering."""
+        super().discard_unstarted()
         self._wake_lingering()
 
     @property
-    def has_idle(self) -> bool:
-        """See `WorkerPool.has_idle`. A worker that waits for more messages counts too."""
-        return bool(self.idle or self.lingering) and (self.member is None or not self.member.is_waiting)
+    def has_idle_worker(self) -> bool:
+        """Whether a worker is idle. A worker that lingers for more messages counts too."""
+        return bool(self.idle_signals or self.lingering) and (
+            self.quota_member is None or not self.quota_member.is_waiting
+        )
 
-    def work(self, slot: Slot) -> Coroutine[Any, Any, None]:
-        return self._work_batches(slot)
+    def worker_loop(self, worker: WorkerState) -> Coroutine[Any, Any, None]:
+        return self._work_batches(worker)
 
-    async def _work_batches(self, slot: Slot) -> None:
-        clean = clean_context()
+    async def _work_batches(self, worker: WorkerState) -> None:
+        """The loop of one worker: collect a batch, linger if it is not full, and handle it."""
+        initial_context = baseline_context()
         suspects = self.policy.suspects
         while True:
-            while not self.ready or (self.member is not None and not self._takes_turn()):
-                if self.stopping:
+            while not self.ready or (self.quota_member is not None and not self._has_quota()):
+                if self.is_stopping:
                     return
-                await self.rest()
-            # The messages of this worker until the handler begins. Whoever holds the pool empties this list.
+                await self.wait_for_work()
+            # The messages of this worker until the handler starts. A pause of the pool empties this list.
             messages: list[Delivery] = []
-            slot.hold(messages)
+            worker.reserve(messages)
             self._collect(messages)
             if not messages:
                 continue
@@ -101,168 +107,185 @@ class BatchWorkerPool(WorkerPool):
                 self._has_lingered = False
             elif len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
                 await self._linger(messages)
-                if messages and not self._takes_turn():
+                if messages and not self._has_quota():
                     self._has_lingered = True
-                    self.give_back(slot.take_holds())
+                    self.requeue(worker.take_reserved())
                     continue
-            slot.take_holds()
-            if self.ready and self.idle:
+            worker.take_reserved()
+            if self.ready and self.idle_signals:
                 self.wake()
             if messages:
-                await self._handle(slot, messages)
-                slot.end_call()
-            if unchanged(clean) is None or slot.stops:
-                return self.retire(slot)
-            if self.clock() > self._slice_end:
-                await self._pass(slot)
+                await self._handle_batch(worker, messages)
+                worker.finish_call()
+            if context_if_unchanged(initial_context) is None or worker.stop_reasons:
+                return self.replace_worker(worker)
+            if self.clock() > self._slice_ends_at:
+                await self._end_slice(worker)
 
     def _collect(self, messages: list[Delivery]) -> None:
         """Fill `messages` from the ready ones and take their lanes. Messages whose lane belongs to another worker are
         parked there. Messages of another bundle stay ready."""
-        if not self.lanes.table and not self.policy.suspects and self._collect_plain(messages):
+        if not self.lanes.active and not self.policy.suspects and self._collect_plain(messages):
             return
-        ours = {message.lane for message in messages}
-        if self._collect_parked(messages, ours):
-            self._collect_ready(messages, ours)
+        own_lanes = {message.lane for message in messages}
+        if self._collect_parked(messages, own_lanes):
+            self._collect_ready(messages, own_lanes)
 
-    def _collect_parked(self, messages: list[Delivery], ours: set[Hashable]) -> bool:
-        """Add the messages that other workers have parked in our lanes, because they came before the ready ones.
+    def _collect_parked(self, messages: list[Delivery], own_lanes: set[Hashable]) -> bool:
+        """Add the messages that other workers have parked in this worker's lanes, because they came before the ready
+        ones.
 
         Return False at a message that must run alone. A ready message would overtake it.
         """
         suspects = self.policy.suspects
-        for lane in ours:
-            parked = self.lanes.table.get(lane)
+        for lane in own_lanes:
+            parked = self.lanes.active.get(lane)
             while parked and len(messages) < self.batch.size:
                 if suspects and parked[0].message_id in suspects:
                     return False
                 messages.append(parked.popleft())
         return True
 
-    def _collect_ready(self, messages: list[Delivery], ours: set[Hashable]) -> None:
+    def _collect_ready(self, messages: list[Delivery], own_lanes: set[Hashable]) -> None:
+        """Add ready messages until the batch is full, and take their lanes. Stop at a message that must run alone."""
         ready = self.ready
-        table = self.lanes.table
+        table = self.lanes.active
         size = self.batch.size
         suspects = self.policy.suspects
-        others: list[Delivery] = []
+        skipped: list[Delivery] = []
         while ready and len(messages) < size:
             message = ready.popleft()
             lane = message.lane
             if message.lost:
-                self._forget(message)
+                self._forget_lost(message)
                 continue
             if messages and message.bundle != messages[0].bundle:
-                others.append(message)
+                skipped.append(message)
                 continue
             if suspects and messages and not suspects.isdisjoint([message.message_id, messages[0].message_id]):
-                others.append(message)
+                skipped.append(message)
                 break
-            if lane is not None and lane not in ours:
+            if lane is not None and lane not in own_lanes:
                 if lane in table:
                     self.lanes.park(lane, message)
                     continue
                 table[lane] = None
-                ours.add(lane)
+                own_lanes.add(lane)
             messages.append(message)
-        ready.extendleft(reversed(others))
+        ready.extendleft(reversed(skipped))
 
     def _collect_plain(self, messages: list[Delivery]) -> bool:
-        """Do the same for messages without lanes and of one bundle, at a third of the cost. Return False if there are
-        others."""
+        """Fill the batch from messages without lanes and of one bundle, at a third of the usual cost.
+
+        Return False, and take nothing, if there are other messages among them.
+        """
         ready = self.ready
-        some = [ready.popleft() for _ in range(min(self.batch.size - len(messages), len(ready)))]
-        if some:
-            bundle = (messages or some)[0].bundle
-            if [message for message in some if message.lane is not None or message.bundle is not bundle]:
-                ready.extendleft(reversed(some))
+        taken = [ready.popleft() for _ in range(min(self.batch.size - len(messages), len(ready)))]
+        if taken:
+            bundle = (messages or taken)[0].bundle
+            if [message for message in taken if message.lane is not None or message.bundle is not bundle]:
+                ready.extendleft(reversed(taken))
                 return False
-        messages += some  # lost ones leave before the handler begins
+        messages += taken  # lost ones leave before the handler starts
         return True
 
     async def _linger(self, messages: list[Delivery]) -> None:
+        """Wait at most `Batch.wait` seconds for messages that fill the batch."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.batch.wait
-        hurries = self.hurries
-        if self.ready and self.idle:  # of another bundle
+        hurry_count = self.hurry_count
+        if self.ready and self.idle_signals:  # of another bundle
             self.wake()
         woken = Signal()
         self.lingering.add(woken)
         try:
-            await self._gather(messages, woken, deadline, hurries)
+            await self._collect_until(messages, woken, deadline, hurry_count)
         finally:
             self.lingering.discard(woken)
 
-    async def _gather(self, messages: list[Delivery], woken: Signal, deadline: float, hurries: int) -> None:
+    async def _collect_until(self, messages: list[Delivery], woken: Signal, deadline: float, hurry_count: int) -> None:
+        """Collect arriving messages until the batch is full, `deadline` has come, or the pool hurries, pauses
+        or stops.
+        """
         loop = asyncio.get_running_loop()
-        while len(messages) < self.batch.size and self.hurries == hurries and self.shelf is None and not self.stopping:
-            left = deadline - loop.time()
-            if left <= 0:
+        while (
+            len(messages) < self.batch.size
+            and self.hurry_count == hurry_count
+            and self.paused_buffer is None
+            and not self.is_stopping
+        ):
+            seconds_left = deadline - loop.time()
+            if seconds_left <= 0:
                 break
-            self._worker_idle()  # let more be fetched
-            await woken.wait_for(left)
+            self._on_worker_idle()  # let more be fetched
+            await woken.wait_for(seconds_left)
             self._collect(messages)
 
-    async def _handle(self, slot: Slot, messages: list[Delivery]) -> None:
-        if self.clock() > self.unchecked_until and not self.may_begin(slot, messages):
+    async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
+        """Check and decode a collected batch, call the handler, and settle each message."""
+        if self.clock() > self.skip_checks_until and not self.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
-        kept = self._without_lost(messages)
+        owned = self._without_lost(messages)
         options = self.policy.options_of_batch(self._transactional, self._retries_hold_key)
-        good, values, endings = self._check_batch(slot, options, kept)
-        if good and endings and self._commits_position:
-            kept = self._settle_before(good[-1], kept, endings)
+        for_handler, values, endings = self._check_batch(worker, options, owned)
+        if for_handler and endings and self._commits_position:
+            owned = self._settle_before(for_handler[-1], owned, endings)
         verdict: Verdict = []
-        if good:
-            originals = list(map(self.originals.of, good))
+        if for_handler:
+            originals = list(map(self.snapshots.take, for_handler))
             if endings:
-                slot.note_uncalled([message for message in kept if id(message) in endings])
-            result = await self._call(slot, options, good, values)
-            slot.note_uncalled(())
+                worker.record_uncalled([message for message in owned if id(message) in endings])
+            result = await self._call_handler(worker, options, for_handler, values)
+            worker.record_uncalled(())
             if result is None and not endings:
-                self._acknowledge(kept, lanes)
+                self._acknowledge(owned, lanes)
                 return
-            verdict = self.policy.verdict(options, good, result, len(good))
+            verdict = self.policy.verdict(options, for_handler, result, len(for_handler))
             if not all(ending.succeeded for ending in verdict):
-                self.originals.restore_all(good, originals)
+                self.snapshots.restore_all(for_handler, originals)
         if endings:
-            endings.update(zip(map(id, good), verdict, strict=True))
-            verdict = in_key_order(options, [endings[id(message)] for message in kept])
-        self._settle(kept, self.policy.conclude(verdict), lanes)
+            endings.update(zip(map(id, for_handler), verdict, strict=True))
+            verdict = keep_key_order(options, [endings[id(message)] for message in owned])
+        self._settle_batch(owned, self.policy.conclude(verdict), lanes)
 
     def _lanes_of(self, messages: list[Delivery]) -> dict[Hashable, None]:
         """Return the lanes of collected messages, as an ordered set."""
-        if not self.lanes.table:
+        if not self.lanes.active:
             return {}
         return dict.fromkeys(message.lane for message in messages if message.lane is not None)
 
     def _without_lost(self, messages: list[Delivery]) -> list[Delivery]:
         """Forget the messages that this process has lost while they waited, and return the others."""
-        kept = [message for message in messages if not message.lost]
-        if len(kept) < len(messages):
+        owned = [message for message in messages if not message.lost]
+        if len(owned) < len(messages):
             for message in messages:
                 if message.lost:
-                    self._forget(message)
-        return kept
+                    self._forget_lost(message)
+        return owned
 
     def _check_batch(
-        self, slot: Slot, options: Options, messages: list[Delivery]
+        self, worker: WorkerState, options: Options, messages: list[Delivery]
     ) -> tuple[list[Delivery], list[object], dict[int, Ending]]:
-        """Return the messages for the handler, their values, and the endings of the others by their `id`."""
-        bad: dict[int, BaseException] = {}
-        for message in self.expiry.candidates(messages):
-            if (expired := self.expiry.outcome(slot, message)) is not None:
-                bad[id(message)] = expired
-        values = self._decoded(_without(messages, bad), bad)
-        if not bad:
-            return messages, values, {}
-        value_of = dict(zip(map(id, _without(messages, bad)), values, strict=True))
-        verdict = self.policy.verdict(options, messages, Uncalled(map(bad.get, map(id, messages))), len(messages))
-        endings = {id(ending.message): ending for ending in verdict if not ending.succeeded}
-        good = _without(messages, endings)
-        return good, [value_of[id(message)] for message in good], endings
+        """Separate the messages that have expired or cannot be decoded from those that go to the handler.
 
-    def _decoded(self, messages: list[Delivery], bad: dict[int, BaseException]) -> list[object]:
-        """Return the values of the messages that can be decoded, and add the errors of the others to `bad`."""
+        Return the messages for the handler, their values, and the results of the others by their `id`.
+        """
+        errors: dict[int, BaseException] = {}
+        for message in self.expiry.candidates(messages):
+            if (expired := self.expiry.outcome_if_expired(worker, message)) is not None:
+                errors[id(message)] = expired
+        values = self._decode_all(_without(messages, errors), errors)
+        if not errors:
+            return messages, values, {}
+        value_of = dict(zip(map(id, _without(messages, errors)), values, strict=True))
+        verdict = self.policy.verdict(options, messages, Uncalled(map(errors.get, map(id, messages))), len(messages))
+        endings = {id(ending.message): ending for ending in verdict if not ending.succeeded}
+        for_handler = _without(messages, endings)
+        return for_handler, [value_of[id(message)] for message in for_handler], endings
+
+    def _decode_all(self, messages: list[Delivery], errors: dict[int, BaseException]) -> list[object]:
+        """Return the values of the messages that can be decoded, and add the errors of the others to `errors`."""
         decode = self.decode
         if decode is None:
             return list(messages)  # the handler takes the messages themselves, in its own list
@@ -270,77 +293,82 @@ class BatchWorkerPool(WorkerPool):
             if not isinstance(decode, KeyedDecoder):
                 return [decode(message.body) for message in messages]
         except Exception:
-            pass  # find the wrong one below
+            pass  # find the faulty body below
         values: list[object] = []
-        for place, message in enumerate(messages):
+        for index, message in enumerate(messages):
             try:
                 values.append(decoded(decode, message.body, message.key))
             except CodecUnavailable as outage:  # the rest waits too, or it would overtake this message
-                bad.update(dict.fromkeys(map(id, messages[place:]), outage))
+                errors.update(dict.fromkeys(map(id, messages[index:]), outage))
                 break
             except Exception as error:
-                bad[id(message)] = undecoded(error, message.body)
+                errors[id(message)] = undecoded(error, message.body)
         return values
 
     def _settle_before(self, last: Delivery, messages: list[Delivery], endings: dict[int, Ending]) -> list[Delivery]:
         """Settle the messages before `last` that have `endings`, and return all other messages. The batch's transaction
         commits the position behind `last`, so the commit waits for these settlements."""
-        end = [id(message) for message in messages].index(id(last))
-        ended = [message for message in messages[:end] if id(message) in endings]
-        self._settle(ended, self.policy.conclude([endings[id(message)] for message in ended]), {})
-        return _without(messages[:end], endings) + messages[end:]
+        last_index = [id(message) for message in messages].index(id(last))
+        earlier = [message for message in messages[:last_index] if id(message) in endings]
+        self._settle_batch(earlier, self.policy.conclude([endings[id(message)] for message in earlier]), {})
+        return _without(messages[:last_index], endings) + messages[last_index:]
 
-    async def _call(self, slot: Slot, options: Options, messages: list[Delivery], values: list[object]) -> object:
-        """Return what the handler returns or raises."""
+    async def _call_handler(
+        self, worker: WorkerState, options: Options, messages: list[Delivery], values: list[object]
+    ) -> object:
+        """Call the handler with a batch, and return what it returns or raises."""
         if self.policy.suspects and len(messages) == 1:
             self.policy.suspects.discard(messages[0].message_id)
         batch = MessageBatch(list(messages), values)
-        slot.begin_call(batch, self.clock())
-        slot.share_turn()
+        worker.start_call(batch, self.clock())
+        worker.share_call_number()
         token = BATCH_CALL.set(BatchCall(options))
         try:
             result = await self.call(batch)
         except BaseException as error:
-            result = self.result_of(slot, error)
-        if not slot.stops:  # a coroutine that is being closed has left its context
+            result = self.result_of_error(worker, error)
+        if not worker.stop_reasons:  # a coroutine that is being closed has left its context
             BATCH_CALL.reset(token)
         return result
 
     def _acknowledge(self, messages: list[Delivery], lanes: dict[Hashable, None]) -> None:
-        """Acknowledge a whole batch. The short form of `_settle`."""
-        self._done += [Settlement(message, ACK) for message in messages]
-        self._to_settle.set()
-        if not self.stopping:
-            self._give_up(lanes)
+        """Acknowledge a whole batch. The short form of `_settle_batch`."""
+        self._settle_queue += [Settlement(message, ACK) for message in messages]
+        self._settle_signal.set()
+        if not self.is_stopping:
+            self._free_lanes(lanes)
 
-    def _settle(self, messages: list[Delivery], outcomes: list[Outcome], lanes: dict[Hashable, None]) -> None:
+    def _settle_batch(self, messages: list[Delivery], outcomes: list[Outcome], lanes: dict[Hashable, None]) -> None:
         """Settle each message. The batch gives up its `lanes`, except those of retried messages."""
-        again: dict[Hashable, list[Delivery]] = {}
-        put_off: list[tuple[Delivery, Outcome]] = []
+        # The later messages of each lane whose message stays for a retry.
+        behind_retry: dict[Hashable, list[Delivery]] = {}
+        not_yet: list[tuple[Delivery, Outcome]] = []
         for message, outcome in zip(messages, outcomes, strict=True):
             lane = message.lane
-            if lane is not None and lane in again:
-                again[lane].append(message)
+            if lane is not None and lane in behind_retry:
+                behind_retry[lane].append(message)
             elif outcome is ACK:
-                self._done.append(Settlement(message, ACK))
+                self._settle_queue.append(Settlement(message, ACK))
             elif lane is None and isinstance(outcome, NotYet):
-                put_off.append((message, outcome))
-            elif self._end_not_acked(message, outcome) and lane is not None:
-                again[lane] = []
-        for message, outcome in reversed(put_off):  # each returns to the front, so this keeps their order
-            self._end_not_acked(message, outcome)
-        self._to_settle.set()
-        if self.stopping:
+                not_yet.append((message, outcome))
+            elif self._dispatch(message, outcome) and lane is not None:
+                behind_retry[lane] = []
+        for message, outcome in reversed(not_yet):  # each returns to the front, so this keeps their order
+            self._dispatch(message, outcome)
+        self._settle_signal.set()
+        if self.is_stopping:
             return  # everything unsettled is left to the source
-        for lane, behind in again.items():
+        for lane, behind in behind_retry.items():
             # The retried message keeps the lane. Those behind it in this batch go before the parked ones.
-            self.lanes.put_first(lane, behind)
-        self._give_up(lane for lane in lanes if lane not in again)
+            self.lanes.park_first(lane, behind)
+        self._free_lanes(lane for lane in lanes if lane not in behind_retry)
 
-    def _give_up(self, lanes: Iterable[Hashable]) -> None:
+    def _free_lanes(self, lanes: Iterable[Hashable]) -> None:
+        """Give up lanes, and make their parked messages the next ready ones."""
         for lane in lanes:
-            self.front(list(self.lanes.table.pop(lane, None) or ()))
+            self.enqueue_first(list(self.lanes.active.pop(lane, None) or ()))
 
 
 def _without(messages: list[Delivery], ids: Collection[int]) -> list[Delivery]:
+    """Return the messages whose `id` is not among `ids`."""
     return [message for message in messages if id(message) not in ids] if ids else messages

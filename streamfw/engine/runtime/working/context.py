@@ -1,4 +1,7 @@
-"""Keeps the contexts of handlers apart, and lets the event loop turn."""
+"""Keeps the context variables of one handler's call from leaking into the next call of the same worker.
+
+It also has the cheapest way to yield to the event loop.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,17 @@ import types
 from collections.abc import Generator
 from contextvars import Context, copy_context
 
-from streamfw.util.contexts import apart
+from streamfw.util.contexts import await_in_context
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["apart", "clean_context", "in_own_context", "one_turn", "unchanged"]
+__all__ = ["await_in_context", "baseline_context", "context_if_unchanged", "in_own_context", "yield_to_loop"]
 
 
-def clean_context() -> Context:
-    """Return the context that a worker starts from. The first Decimal operation sets a context variable, so it happens
-    before the context is copied."""
+def baseline_context() -> Context:
+    """Return a copy of the context that a worker starts from.
+
+    The first Decimal operation sets a context variable, so it happens before the context is copied.
+    """
     if "decimal" in sys.modules:
         import decimal  # waits if another thread is still importing it
 
@@ -23,9 +28,11 @@ def clean_context() -> Context:
     return copy_context()
 
 
-def unchanged(before: Context | None) -> Context | None:
-    """Return the current context if it equals the one `before`. Compare with the returned one next time: that checks
-    only one pointer, unless a variable was set."""
+def context_if_unchanged(before: Context | None) -> Context | None:
+    """Return the current context if it equals the one `before`, and otherwise None.
+
+    Compare with the returned one next time: that checks only one pointer, unless a variable was set.
+    """
     context = copy_context()
     try:
         return context if context == before else None
@@ -35,10 +42,10 @@ def unchanged(before: Context | None) -> Context | None:
 
 def in_own_context(call: Call) -> Call:
     """Return `call` with a copy of the context for each message."""
-    return lambda message: apart(call, message, copy_context())
+    return lambda message: await_in_context(call, message, copy_context())
 
 
 @types.coroutine
-def one_turn() -> Generator[None, None, None]:
-    """Let the loop turn once."""
+def yield_to_loop() -> Generator[None, None, None]:
+    """Let the event loop run one iteration."""
     yield

@@ -1,4 +1,7 @@
-"""Takes back what middleware or a handler has replaced in a message, before its retry or its dead letter."""
+"""Undoes what middleware or a handler has replaced in a message, before its retry or its dead letter.
+
+A worker takes a snapshot of the message's content before each call, and restores it unless the call succeeds.
+"""
 
 from __future__ import annotations
 
@@ -9,40 +12,45 @@ from typing import TypeAlias
 from streamfw.message import Message
 from streamfw.vocabulary.middleware import Call
 
-Original: TypeAlias = tuple[object, ...]
+MessageSnapshot: TypeAlias = tuple[object, ...]
 
 
-class Originals:
-    """`of` returns the content of a message. A source may compute keys and ids only when they are read, so only a
-    subscriber with middleware pays for them."""
+class MessageSnapshots:
+    """Takes and restores snapshots of messages. `take` returns the snapshot of one message.
+
+    A source may compute keys and ids only when they are read. So only a subscriber with middleware pays for them.
+    """
 
     def __init__(self, has_middleware: bool) -> None:
         self._fields = ["body", "raw_headers"]
         if has_middleware:
             self._fields += ["key", "message_id"]
-        self.of: Callable[[Message], Original] = attrgetter(*self._fields)
+        self.take: Callable[[Message], MessageSnapshot] = attrgetter(*self._fields)
 
-    def restore(self, message: Message, original: Original) -> None:
+    def restore(self, message: Message, snapshot: MessageSnapshot) -> None:
         """Give `message` the content that it had before its call."""
-        for field, value in zip(self._fields, original, strict=True):
+        for field, value in zip(self._fields, snapshot, strict=True):
             if not isinstance(getattr(type(message), field), property):
                 setattr(message, field, value)
 
-    def restore_all(self, messages: Sequence[Message], originals: Sequence[Original]) -> None:
+    def restore_all(self, messages: Sequence[Message], snapshots: Sequence[MessageSnapshot]) -> None:
         """Restore the messages of one call."""
-        for message, original in zip(messages, originals, strict=True):
-            self.restore(message, original)
+        for message, snapshot in zip(messages, snapshots, strict=True):
+            self.restore(message, snapshot)
 
 
-def always_restoring(call: Call) -> Call:
-    """Return `call` for a message that goes on after a success too, as that of ``on_dead_letter=`` does."""
-    originals = Originals(has_middleware=True)
+def with_restore(call: Call) -> Call:
+    """Return `call` so that it restores its message after a success too.
+
+    That is for a message that goes on afterwards, as that of ``on_dead_letter=`` does.
+    """
+    snapshots = MessageSnapshots(has_middleware=True)
 
     async def call_and_restore(message: Message) -> object:
-        original = originals.of(message)
+        snapshot = snapshots.take(message)
         try:
             return await call(message)
         finally:
-            originals.restore(message, original)
+            snapshots.restore(message, snapshot)
 
     return call_and_restore

@@ -1,14 +1,14 @@
 """Workers whose single-message handlers share a transaction.
 
 Theory of operation
-    A worker takes a group of ready messages with their lanes, calls their handlers one after another in one
-    transaction, and commits. It never waits for more messages. When the time is up, it commits early and puts the rest
-    back.
+    A worker takes a group of ready messages with their lanes (keys), calls their handlers one after another in one
+    transaction, and commits. It never waits for more messages. When the time is up, it commits early and requeues the
+    rest.
 
     A group has only one outcome: all acknowledged. Anything else rolls it back and counts for nothing, because sharing
-    may have caused it, by a lock or by what an earlier handler left behind. The messages go back in order, and the one
-    that failed then runs in a transaction of its own, where its outcome counts. If the commit failed, all of them do.
-    Savepoints would spare the repetition, but cost every message a round trip.
+    may have caused it, by a lock or by what an earlier handler left behind. The messages are requeued in order, and the
+    one that failed then runs in a transaction of its own, where its outcome counts. If the commit failed, all of them
+    do. Savepoints would save the repetition, but cost every message a round trip.
 """
 
 from __future__ import annotations
@@ -21,163 +21,182 @@ from typing import Final, cast
 
 from streamfw.broker import Delivery, Settlement, UnitOfWork
 from streamfw.brokerkit.signal import Signal
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.transactions import LOCK_WAIT
-from streamfw.engine.runtime.state.plan import Plan
+from streamfw.engine.runtime.state.plan import PumpPlan
 from streamfw.engine.runtime.waiting.lanes import Lanes
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
-from streamfw.outcome.policy import REMEMBERED
+from streamfw.outcome.policy import MAX_REMEMBERED_MESSAGES
 from streamfw.util.clock import wall_time
 
 from .batch_workers import BatchWorkerPool
-from .context import unchanged
-from .workers import PoolEvents
+from .context import context_if_unchanged
+from .workers import PoolCallbacks
 
 logger = logging.getLogger("streamfw")
-CONTENDED: Final = 20 * LOCK_WAIT  # seconds without sharing after a group may have failed on a lock
+CONTENTION_SECONDS: Final = 20 * LOCK_WAIT  # seconds without sharing, after a group may have failed on a lock
 
 
 class SharedWorkerPool(BatchWorkerPool):
     """A worker pool for ``commit=SharedCommit(..)``."""
 
-    def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
-        super().__init__(plan, lanes, events, to_settle, done)
+    def __init__(
+        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+    ) -> None:
+        super().__init__(plan, lanes, events, settle_signal, settle_queue)
         assert plan.sharing is not None
-        self._within = plan.sharing.within
-        self._together = plan.sharing.transaction(self._call_each)
-        self._size = self.batch.size
-        self._alone: set[str] = set()  # by message id, because the source may deliver one anew
-        self._contended_until = -math.inf
+        self._group_seconds = plan.sharing.within
+        self._call_in_transaction = plan.sharing.transaction(self._call_each)
+        self._group_size = self.batch.size  # the current limit of a group; it adapts to the handlers' speed
+        self._run_alone_ids: set[str] = set()  # message ids, because the source may deliver a message again
+        self._contended_until = -math.inf  # no transaction is shared before this time
 
     def _collect(self, messages: list[Delivery]) -> None:
-        """Take a group, and leave idle workers their part."""
+        """Take a group of ready messages with their lanes, and leave idle workers their share.
+
+        A message that is retried, lost or expired, or that has failed in a group, is taken alone.
+        """
         ready = self.ready
-        table = self.lanes.table
-        alone = self._alone
-        size = min(self._size, math.ceil(len(ready) / (1 + len(self.idle) + self._spare)))
-        if self.shelf is not None or self.clock() < self._contended_until:
+        active_lanes = self.lanes.active
+        run_alone_ids = self._run_alone_ids
+        size = min(self._group_size, math.ceil(len(ready) / (1 + len(self.idle_signals) + self._is_spare_waking)))
+        if self.paused_buffer is not None or self.clock() < self._contended_until:
             size = 1
-        ours = set()
+        own_lanes = set()
         while ready and len(messages) < size:
             message = ready[0]
             lane = message.lane
-            if lane is not None and lane in table and lane not in ours:
+            if lane is not None and lane in active_lanes and lane not in own_lanes:
                 self.lanes.park(lane, ready.popleft())
                 continue
-            timed = self.expiry.checks_all or (message.may_expire and message.raw_headers is not None)
+            may_expire = self.expiry.checks_all or (message.may_expire and message.raw_headers is not None)
             if (
                 message.attempt > 1
                 or message.lost
-                or (alone and message.message_id in alone)
-                or (timed and self._has_expired(message))
+                or (run_alone_ids and message.message_id in run_alone_ids)
+                or (may_expire and self._has_expired(message))
             ):
                 if messages:
                     return
                 size = 1
             if lane is not None:
-                table[lane] = None
-                ours.add(lane)
+                active_lanes[lane] = None
+                own_lanes.add(lane)
             messages.append(ready.popleft())
 
     def _has_expired(self, message: Delivery) -> bool:
         return (deadline := self.expiry.deadline(message)) < math.inf and deadline < wall_time()
 
-    async def _handle(self, slot: Slot, messages: list[Delivery]) -> None:
-        began = self.clock()
-        if began > self.unchecked_until and not self.may_begin(slot, messages):
+    async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
+        """Run a group or a single message, settle the messages that have an outcome, and requeue the others."""
+        started_at = self.clock()
+        if started_at > self.skip_checks_until and not self.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
         first = messages[0]
         if len(messages) > 1:
-            outcomes = await self._share(slot, messages)
+            outcomes = await self._call_group(worker, messages)
         elif first.lost:
-            self._forget(messages.pop())
+            self._forget_lost(messages.pop())
             outcomes = []
-        elif self.expiry.candidates(messages) and (expired := self.expiry.outcome(slot, first)) is not None:
+        elif (
+            self.expiry.candidates(messages) and (expired := self.expiry.outcome_if_expired(worker, first)) is not None
+        ):
             outcomes = [self.policy.outcome(first, expired)]
         else:
-            outcomes = [await self._call_alone(slot, first)]
-            self._resize(1, began)
-        self._settle(messages[: len(outcomes)], outcomes, lanes)
-        self.front(messages[len(outcomes) :])
+            outcomes = [await self._call_alone(worker, first)]
+            self._resize(1, started_at)
+        self._settle_batch(messages[: len(outcomes)], outcomes, lanes)
+        self.enqueue_first(messages[len(outcomes) :])
 
-    def _resize(self, handled: int, began: float) -> None:
-        """Take only what fits into the time, because other workers cannot begin the rest."""
-        fitting = self._within * handled / max(self.clock() - began, 1e-6)
-        self._size = min(self.batch.size, 2 * self._size, math.ceil(fitting))
+    def _resize(self, handled: int, started_at: float) -> None:
+        """Limit the next group to what fits into its time, because other workers cannot start the rest."""
+        fitting = self._group_seconds * handled / max(self.clock() - started_at, 1e-6)
+        self._group_size = min(self.batch.size, 2 * self._group_size, math.ceil(fitting))
 
-    async def _call_alone(self, slot: Slot, message: Delivery) -> Outcome:
-        self._alone.discard(message.message_id)
-        original = self.originals.of(message)
-        slot.begin_call(message, self.clock())
+    async def _call_alone(self, worker: WorkerState, message: Delivery) -> Outcome:
+        """Run one message in a transaction of its own, and return its outcome."""
+        self._run_alone_ids.discard(message.message_id)
+        snapshot = self.snapshots.take(message)
+        worker.start_call(message, self.clock())
         try:
             result = await self.call(message)
         except BaseException as error:
-            result = self.result_of(slot, error)
-        return self._decide(slot, message, original, result)
+            result = self.result_of_error(worker, error)
+        return self._decide(worker, message, snapshot, result)
 
-    async def _share(self, slot: Slot, messages: list[Delivery]) -> list[Outcome]:
-        """Return the outcomes of the committed messages, which are the first ones."""
-        originals = list(map(self.originals.of, messages))
-        slot.begin_call(MessageBatch(list(messages), []), self.clock())
+    async def _call_group(self, worker: WorkerState, messages: list[Delivery]) -> list[Outcome]:
+        """Run a group in one transaction. Return the outcomes of the committed messages, which are the first ones.
+
+        After a rollback, the result is empty, and the next groups are half as large.
+        """
+        snapshots = list(map(self.snapshots.take, messages))
+        worker.start_call(MessageBatch(list(messages), []), self.clock())
         group = MessageBatch(list(messages), [])
         try:
-            result = await self._together(group)
+            result = await self._call_in_transaction(group)
         except KeyboardInterrupt as error:
-            slot.note_stop("spoiled")
+            worker.record_stop("spoiled")
             result = RELEASE
             self._on_failure(error)
         except BaseException as error:
-            if isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not slot.task:
+            if isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not worker.task:
                 raise  # the worker's coroutine is being closed
             result = type(error)
         if result is ACK or result is SETTLED:
             return [self.policy.outcome(message, result) for message in group.messages]
-        self.originals.restore_all(messages, originals)
+        self.snapshots.restore_all(messages, snapshots)
         logger.debug("%s: a shared transaction was rolled back: %r", self._where, result)
-        if len(self._alone) > REMEMBERED:
-            self._alone.clear()
-        self._alone.update(message.message_id for message in group.messages)
-        self._size = max(1, self._size // 2)
-        if self.clock() - slot.started >= LOCK_WAIT:
-            self._contended_until = self.clock() + CONTENDED
+        if len(self._run_alone_ids) > MAX_REMEMBERED_MESSAGES:
+            self._run_alone_ids.clear()
+        self._run_alone_ids.update(message.message_id for message in group.messages)
+        self._group_size = max(1, self._group_size // 2)
+        if self.clock() - worker.started_at >= LOCK_WAIT:
+            self._contended_until = self.clock() + CONTENTION_SECONDS
         return []
 
     async def _call_each(self, group: MessageBatch) -> Outcome:
         """Call the handlers in the open transaction. `group` keeps the handled messages, or the one that failed."""
-        slot = SLOT.get()
+        worker = CURRENT_WORKER.get()
         messages = cast("list[Delivery]", group.messages)
-        began = self.clock()
-        timed = self.expiry.candidates(messages)
-        slot.end_shared_call()
-        clean = copy_context()
+        started_at = self.clock()
+        expirable = self.expiry.candidates(messages)
+        worker.finish_shared_call()
+        initial_context = copy_context()
         for count, message in enumerate(messages, 1):
             succeeded = False
             try:
-                if not message.lost and not (timed and self._has_expired(message)):
-                    succeeded = await self._call_within(slot, group.unit, message)
+                if not message.lost and not (expirable and self._has_expired(message)):
+                    succeeded = await self._call_in_group(worker, group.unit, message)
             finally:
                 if not succeeded:
                     messages[:] = [message]
             if not succeeded:
                 return RELEASE
-            slot.restart()
-            late = slot.started - began >= self._within or slot.started > self.unchecked_until
-            if late or self.shelf is not None or self.stopping or unchanged(clean) is None:
+            worker.restart_clock()
+            is_time_up = (
+                worker.started_at - started_at >= self._group_seconds or worker.started_at > self.skip_checks_until
+            )
+            if (
+                is_time_up
+                or self.paused_buffer is not None
+                or self.is_stopping
+                or context_if_unchanged(initial_context) is None
+            ):
                 del messages[count:]
-        self._resize(len(messages), began)
+        self._resize(len(messages), started_at)
         return ACK
 
-    async def _call_within(self, slot: Slot, unit: UnitOfWork, message: Delivery) -> bool:
+    async def _call_in_group(self, worker: WorkerState, unit: UnitOfWork, message: Delivery) -> bool:
         """Call one handler of a group, and return whether the group can still commit."""
-        slot.begin_call(slot.message, slot.started, message)
+        worker.start_call(worker.message, worker.started_at, message)
         message.unit = unit
         try:
             result = await self.call(message)
         finally:
             message.unit = None
-            slot.end_shared_call()
+            worker.finish_shared_call()
         # A handler may have caught the error of a lock that only the sharing has caused.
         waited = unit.watch is not None and unit.watch.waited
-        return result is ACK and not slot.stops and not waited and not unit.was_ended()
+        return result is ACK and not worker.stop_reasons and not waited and not unit.was_ended()

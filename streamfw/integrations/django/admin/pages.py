@@ -1,4 +1,4 @@
-"""The values that the admin's two templates show."""
+"""Builds the context of the admin's two templates for tasks: the list, and the page of one task."""
 
 from __future__ import annotations
 
@@ -14,34 +14,38 @@ from django.utils import timezone
 
 from streamfw.broker import Connection
 from streamfw.errors import DecodeError
-from streamfw.integrations.django.tasks.calls import Call, encoded
-from streamfw.integrations.django.tasks.results import moment
+from streamfw.integrations.django.tasks.calls import Call, encode_json
+from streamfw.integrations.django.tasks.results import to_datetime
 from streamfw.jobs import Job, JobStore
 from streamfw.jobs.actions import can_cancel, can_retry
 from streamfw.jobs.filters import task_names
 from streamfw.jobs.listing import list_jobs
-from streamfw.jobs.lookup import Found, duration_of, news_of
+from streamfw.jobs.lookup import JobView, duration_of, progress_or_error
 from streamfw.jobs.summary import count_jobs, input_starts
-from streamfw.observe.messages import SHOWN, body_text
+from streamfw.observe.messages import MAX_SHOWN_CHARS, body_text
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age
 
-from .store import LABELS
+from .store import STATE_LABELS
 
-ROWS: Final = 50
-_NAMES: Final = 100  # in the filter
-_SPANS: Final = {"Past hour": timedelta(hours=1), "Past 24 hours": timedelta(days=1), "Past 7 days": timedelta(days=7)}
-_TIME: Final = forms.DateTimeInput({"type": "datetime-local"})
+ROWS_PER_PAGE: Final = 50
+_MAX_FILTER_NAMES: Final = 100
+_TIME_SPANS: Final = {
+    "Past hour": timedelta(hours=1),
+    "Past 24 hours": timedelta(days=1),
+    "Past 7 days": timedelta(days=7),
+}
+_TIME_INPUT: Final = forms.DateTimeInput({"type": "datetime-local"})
 
 
-class Filters(forms.Form):  # type: ignore[misc]  # Django has no types
+class TaskFilters(forms.Form):  # type: ignore[misc]  # Django has no types
     """The query of the list. Times are in the current time zone."""
 
     name = forms.CharField(required=False, max_length=1000)
-    state = forms.ChoiceField(required=False, choices=list(LABELS.items()))
-    since = forms.DateTimeField(required=False, widget=_TIME)
-    until = forms.DateTimeField(required=False, widget=_TIME)
-    before = forms.CharField(required=False)
+    state = forms.ChoiceField(required=False, choices=list(STATE_LABELS.items()))
+    since = forms.DateTimeField(required=False, widget=_TIME_INPUT)
+    until = forms.DateTimeField(required=False, widget=_TIME_INPUT)
+    before = forms.CharField(required=False)  # the cursor of a page
 
     def link(self, **changes: str) -> str:
         """Return the query of the first page with these changes."""
@@ -57,31 +61,31 @@ class Filters(forms.Form):  # type: ignore[misc]  # Django has no types
         ]
 
 
-def time_choices(filters: Filters) -> list[dict[str, object]]:
+def time_choices(filters: TaskFilters) -> list[dict[str, object]]:
     """Return the links of the filter by time."""
     has_times = bool(filters.data.get("since") or filters.data.get("until"))
     choices: list[dict[str, object]] = [
         {"label": "Any time", "link": filters.link(since="", until=""), "selected": not has_times}
     ]
-    for label, span in _SPANS.items():
+    for label, span in _TIME_SPANS.items():
         since: datetime = timezone.template_localtime(timezone.now() - span)
         choices.append({"label": label, "link": filters.link(since=f"{since:%Y-%m-%dT%H:%M}", until="")})
     return choices
 
 
-async def list_values(connection: Connection, filters: Filters, queues: tuple[str, ...]) -> dict[str, object]:
+async def list_context(connection: Connection, filters: TaskFilters, queues: tuple[str, ...]) -> dict[str, object]:
     """Return one page, and its filters by name and state. Raises `ValueError` for a wrong name or cursor."""
-    given = filters.cleaned_data
+    query = filters.cleaned_data
     records = JobStore.of(connection).jobs()
-    name = given["name"] or None
-    since = given["since"]
-    until = given["until"]
+    name = query["name"] or None
+    since = query["since"]
+    until = query["until"]
     page = await list_jobs(
         connection,
         name=name,
-        state=given["state"] or None,
-        before=given["before"] or None,
-        limit=ROWS,
+        state=query["state"] or None,
+        before=query["before"] or None,
+        limit=ROWS_PER_PAGE,
         queues=queues,
         since=since.timestamp() if since else 0.0,
         until=until.timestamp() if until else math.inf,
@@ -89,62 +93,66 @@ async def list_values(connection: Connection, filters: Filters, queues: tuple[st
     arguments = await input_starts(connection, [job.id for job in page.jobs], page.tasks)
     now = await records.now()
     rows = [
-        _row(job, page.tasks.get(job.id), now) | {"round": page.rounds[job.id], "arguments": arguments.get(job.id, "")}
+        _task_row(job, page.tasks.get(job.id), now)
+        | {"round": page.rounds[job.id], "arguments": arguments.get(job.id, "")}
         for job in page.jobs
     ]
-    states = dict(LABELS)
+    states = dict(STATE_LABELS)
     if not (since or until):  # the counts are those of all times
         counts = await count_jobs(connection, name, queues)
-        states = {state: f"{LABELS[state]} ({count})" for state, count in counts.items()}
-    names = await task_names(records, _NAMES)
+        states = {state: f"{STATE_LABELS[state]} ({count})" for state, count in counts.items()}
+    names = await task_names(records, _MAX_FILTER_NAMES)
     return {
         "headings": ("Task", "State", "Error", "Enqueued", "Attempt"),
         "rows": rows,
         "older": page.older and filters.link(before=page.older),
-        "newest": given["before"] and filters.link(),
+        "newest": query["before"] and filters.link(),
         "states": filters.choices("state", states),
-        "names": filters.choices("name", {one: one for one in names if one.isprintable()}),
-        "has_more_names": len(names) == _NAMES,
+        "names": filters.choices("name", {task_name: task_name for task_name in names if task_name.isprintable()}),
+        "has_more_names": len(names) == _MAX_FILTER_NAMES,
     }
 
 
-def _row(job: Job, task: str | None, now: float) -> dict[str, object]:
+def _task_row(job: Job, task: str | None, now: float) -> dict[str, object]:
+    """Return the values that the templates show of one task. `task` is its import path, if that is known."""
     seconds = duration_of(job, now)
     return {
         "id": job.id,
         "quoted_id": quote(job.id),
         "name": one_line(task or job.name),
-        "state": LABELS[job.state],
+        "state": STATE_LABELS[job.state],
         "attempt": job.attempt or "",
-        "enqueued": moment(job.created),
-        "started": moment(job.started),
-        "ended": moment(job.ended),
+        "enqueued": to_datetime(job.created),
+        "started": to_datetime(job.started),
+        "ended": to_datetime(job.ended),
         "duration": "" if seconds is None else age(seconds),
-        "news": one_line(news_of(job)[:1000]),
+        "news": one_line(progress_or_error(job)[:1000]),
     }
 
 
-def task_values(found: Found) -> dict[str, object]:
-    """Return the page of one task."""
+def task_context(found: JobView) -> dict[str, object]:
+    """Return the context for the page of one task."""
     call = None
     arguments = found.input_text()
     result = found.result_text()
     if found.input is not None and not found.input_is_cut:
         try:
             call = Call.of(found.input)
-            arguments = body_text(encoded({"args": call.args, "kwargs": call.kwargs}), most=SHOWN + 1)
+            arguments = body_text(
+                encode_json({"args": call.args, "kwargs": call.kwargs}), max_chars=MAX_SHOWN_CHARS + 1
+            )
         except (DecodeError, ValueError, RecursionError):
             pass  # another program has written it, so it is shown as it is
     attempts = [
-        {"run": run, "started": moment(run.started) if run.worker else None, "traceback": traceback}
+        {"run": run, "started": to_datetime(run.started) if run.worker else None, "traceback": traceback}
         for run, (_, traceback) in zip(found.history, found.attempts(), strict=True)
     ]
     return {
-        "task": _row(found.job, found.task, found.now) | {"round": found.round},
+        "task": _task_row(found.job, found.task, found.now) | {"round": found.round},
         "call": call,
-        "arguments": arguments[:SHOWN],
-        "result": result[:SHOWN],
-        "is_cut": found.input_is_cut or max(len(arguments), len(result)) > SHOWN,
+        "arguments": arguments[:MAX_SHOWN_CHARS],
+        "result": result[:MAX_SHOWN_CHARS],
+        "is_cut": found.input_is_cut or max(len(arguments), len(result)) > MAX_SHOWN_CHARS,
         "attempts": attempts,
         "can_retry": can_retry(found.job, found.is_letter),
         "can_cancel": can_cancel(found.job),

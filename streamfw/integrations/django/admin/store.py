@@ -22,11 +22,11 @@ from streamfw.jobs.actions import can_cancel, can_retry, cancel_jobs, read_jobs,
 from streamfw.jobs.filters import tasks_of
 from streamfw.jobs.kinds import JobRecord
 from streamfw.util.task_names import is_task_queue
-from streamfw.util.waiting import run_here, with_loop
+from streamfw.util.waiting import await_with_loop, run_in_this_thread
 
 T = TypeVar("T")
-_PATIENCE: Final = 25.0  # seconds, which is less than gunicorn gives a request
-LABELS: Final = {
+_TIMEOUT_SECONDS: Final = 25.0  # less than gunicorn gives a request
+STATE_LABELS: Final = {
     "waiting": "Ready",
     "running": "Running",
     "retrying": "Retrying",
@@ -38,69 +38,79 @@ LABELS: Final = {
 }
 
 
-class Changed(NamedTuple):
-    """`done`: the name of each changed task, by its id. `left`: why each other task stays as it was."""
+class ChangeResult(NamedTuple):
+    """The result of retrying or cancelling tasks."""
 
-    done: dict[str, str]
-    left: dict[str, str]
+    changed: dict[str, str]  # the name of each changed task, by its id
+    unchanged: dict[str, str]  # why each other task stays as it was, by its id
 
 
-def queues() -> tuple[str, ...]:
+def task_queues() -> tuple[str, ...]:
     """Return the message names of the project's tasks. Raises `ConfigError`."""
     return tuple(filter(is_task_queue, client()[1].names))
 
 
-def ask(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
-    """Return the result of `work` on the database of the tasks. The connection lasts only that long, so that a web
-    process keeps no thread and may fork. Raises `BrokerError` and `ConfigError`."""
+def run_on_store(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+    """Call `work` with a connection to the database of the tasks, and return its result.
+
+    The connection lasts only that long, so that a web process keeps no thread and may fork. Raises `BrokerError` and
+    `ConfigError`.
+    """
     app = client()[0].app
     sandbox = current_sandbox()
-    if sandbox is not None and (copy := sandbox.copy_for(app, publishes_only=False)) is not None:
-        return SyncApp(copy).call(work, copy.connection())
+    if sandbox is not None and (test_copy := sandbox.copy_for(app, publishes_only=False)) is not None:
+        return SyncApp(test_copy).call(work, test_copy.connection())
 
-    async def connected() -> T:
+    async def connect_and_work() -> T:
         try:
-            async with asyncio.timeout(_PATIENCE), broker.connect() as connection:
+            async with asyncio.timeout(_TIMEOUT_SECONDS), broker.connect() as connection:
                 return await work(connection)
         except TimeoutError:
-            raise BrokerUnavailable(f"{broker.describe()} has not answered within {_PATIENCE:g} s") from None
+            raise BrokerUnavailable(f"{broker.describe()} has not answered within {_TIMEOUT_SECONDS:g} s") from None
 
     broker = app.broker()
-    return run_here(with_loop(connected()))
+    return run_in_this_thread(await_with_loop(connect_and_work()))
 
 
-async def change(connection: Connection, rounds: Mapping[str, str], *, retry: bool) -> Changed:
-    """Retry or cancel tasks. `rounds`: for each id, the round that the page has shown. So a form that is sent twice
-    does not run a task again that has failed anew."""
-    left = dict.fromkeys(rounds, "there is no such task")
+async def retry_or_cancel(connection: Connection, rounds: Mapping[str, str], *, retry: bool) -> ChangeResult:
+    """Retry or cancel tasks.
+
+    `rounds` has, for each id, the task's round as the page has shown it. A requeue of its dead letter starts a new
+    round. So a form that is sent twice does not rerun a task that has failed again.
+    """
+    unchanged = dict.fromkeys(rounds, "there is no such task")
     chosen = list[JobRecord]()
     for record, job in await read_jobs(connection, list(rounds)):
         if not is_task_queue(record.name):
             continue
         if str(record.round) != rounds[record.key]:
-            left[record.key] = "it was retried meanwhile"
+            unchanged[record.key] = "it was retried meanwhile"
         elif can_retry(job, record.is_letter) if retry else can_cancel(job):
             chosen.append(record)
-            del left[record.key]
+            del unchanged[record.key]
         else:
-            left[record.key] = f"it is {LABELS[job.state].lower()}"
+            unchanged[record.key] = f"it is {STATE_LABELS[job.state].lower()}"
     names = await tasks_of(JobStore.of(connection).jobs(), chosen)
     if retry:
-        for place in {(one.name, one.is_letter) for one in chosen}:
-            left |= await _retry(connection, [one for one in chosen if (one.name, one.is_letter) == place])
+        for queue in {(record.name, record.is_letter) for record in chosen}:
+            unchanged |= await _retry(
+                connection, [record for record in chosen if (record.name, record.is_letter) == queue]
+            )
     else:
-        left |= await cancel_jobs(connection, [one.key for one in chosen])
-    return Changed({one.key: names.get(one.key, one.name) for one in chosen if one.key not in left}, left)
+        unchanged |= await cancel_jobs(connection, [record.key for record in chosen])
+    return ChangeResult(
+        {record.key: names.get(record.key, record.name) for record in chosen if record.key not in unchanged}, unchanged
+    )
 
 
 async def _retry(connection: Connection, records: list[JobRecord]) -> dict[str, str]:
-    """Retry tasks whose messages are in the same queue."""
+    """Retry tasks whose messages are in the same queue. Return the reason for each that was not retried, by its id."""
     first = records[0]
-    keys = [one.key for one in records]
+    keys = [record.key for record in records]
     try:
         if not first.is_letter:
             return await retry_jobs_now(connection, Subscription(first.name, first.owner or GROUP), keys)
-        letters = await Administration.of(connection).dead_letters(f"{first.name}.dead")
-        return await requeue_jobs(connection, letters, records)
+        dead_letters = await Administration.of(connection).dead_letters(f"{first.name}.dead")
+        return await requeue_jobs(connection, dead_letters, records)
     except BrokerError as error:
         return dict.fromkeys(keys, f"the database has failed, so look at its state: {error}")

@@ -16,16 +16,16 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 
 from streamfw.errors import StreamError
-from streamfw.jobs.lookup import Found, look_up
+from streamfw.jobs.lookup import JobView, look_up_job
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import counted
 from streamfw.util.task_names import is_task_queue
 
-from .pages import ROWS, Filters, list_values, task_values, time_choices
-from .store import ask, change, queues
+from .pages import ROWS_PER_PAGE, TaskFilters, list_context, task_context, time_choices
+from .store import retry_or_cancel, run_on_store, task_queues
 
-_VERBS: Final = {"retry": "retried", "cancel": "cancelled"}
-_REASONS: Final = 5  # of one action, that get a message each
+_PAST_TENSES: Final = {"retry": "retried", "cancel": "cancelled"}
+_MAX_REASONS_SHOWN: Final = 5  # unchanged tasks of one action that get a message each
 
 
 class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
@@ -39,19 +39,19 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
 
     def get_urls(self) -> list[URLPattern]:
         return [
-            path("", self._guarded(self._list), name="streamfw_task_changelist"),
-            path("add/", self._guarded(self._add), name="streamfw_task_add"),
+            path("", self._guarded(self._list_view), name="streamfw_task_changelist"),
+            path("add/", self._guarded(self._add_view), name="streamfw_task_add"),
             path("<path:object_id>/delete/", self._guarded(self.delete_view), name="streamfw_task_delete"),
-            path("<path:object_id>/change/", self._guarded(self._task), name="streamfw_task_change"),
+            path("<path:object_id>/change/", self._guarded(self._task_view), name="streamfw_task_change"),
             path("<path:object_id>/history/", self._guarded(self.history_view), name="streamfw_task_history"),
         ]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Model | None:
-        """Serves the history, which outlasts the record of a task."""
+        """Return a placeholder for the history page, which outlasts the record of a task."""
         return self.model(id=object_id) if object_id.isprintable() else None
 
     def _guarded(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-        """Add the checks of the site, which include CSRF, and that of the permission."""
+        """Wrap a view in the admin site's checks, which include CSRF, and in the check of the view permission."""
 
         def guarded(request: HttpRequest, **arguments: str) -> HttpResponse:
             if not self.has_view_or_change_permission(request):
@@ -60,14 +60,14 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
                 return view(request, **arguments)
             except StreamError as error:
                 self.message_user(request, f"The database of the tasks has failed: {error}", messages.ERROR)
-                return self._page(request, "admin/base_site.html", {"title": "Tasks"}, status=503)
+                return self._render(request, "admin/base_site.html", {"title": "Tasks"}, status=503)
 
         wrapped: Callable[..., HttpResponse] = self.admin_site.admin_view(guarded)
         for alias in connections:  # on SQLite, a transaction of the request would keep our connection from writing
             wrapped = transaction.non_atomic_requests(alias)(wrapped)
         return wrapped
 
-    def _page(
+    def _render(
         self, request: HttpRequest, template: str, values: Mapping[str, object], status: int = 200
     ) -> HttpResponse:
         request.current_app = self.admin_site.name
@@ -76,61 +76,65 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         context["django_version"] = 100 * django.VERSION[0] + django.VERSION[1]  # the markup of the admin differs
         return TemplateResponse(request, template, context, status=status)
 
-    def _list(self, request: HttpRequest) -> HttpResponse:
+    def _list_view(self, request: HttpRequest) -> HttpResponse:
+        """Show the list of tasks, or run an action on it. A search for a task's id redirects to that task."""
         if request.method == "POST":
-            return self._act(request)
-        filters = Filters(request.GET)
-        names = queues()
+            return self._run_action(request)
+        filters = TaskFilters(request.GET)
+        queue_names = task_queues()
         values: dict[str, object] = {"title": "Tasks", "filters": filters, "times": time_choices(filters)}
         if filters.is_valid():
             try:
-                values |= ask(lambda connection: list_values(connection, filters, names))
+                values |= run_on_store(lambda connection: list_context(connection, filters, queue_names))
             except ValueError as error:
                 filters.add_error(None, str(error))
-        if not values.get("rows") and (id := filters.cleaned_data.get("name")) and _find(id) is not None:
+        if not values.get("rows") and (id := filters.cleaned_data.get("name")) and _find_task(id) is not None:
             url = reverse("admin:streamfw_task_change", args=[quote(id)], current_app=self.admin_site.name)
             return HttpResponseRedirect(url)
-        return self._page(request, "admin/streamfw/task/list.html", values, status=400 if filters.errors else 200)
+        return self._render(request, "admin/streamfw/task/list.html", values, status=400 if filters.errors else 200)
 
-    def _add(self, request: HttpRequest) -> HttpResponse:
-        """Answer a GET with 200, because the tests of a project may open this page of every model."""
+    def _add_view(self, request: HttpRequest) -> HttpResponse:
+        """Respond to a GET with 200, because the tests of a project may open this page of every model."""
         if request.method == "POST":
             raise PermissionDenied
-        return self._page(request, "admin/streamfw/task/add.html", {"title": "Tasks"})
+        return self._render(request, "admin/streamfw/task/add.html", {"title": "Tasks"})
 
-    def _task(self, request: HttpRequest, object_id: str) -> HttpResponse:
+    def _task_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if request.method == "POST":
-            return self._act(request)
-        if (found := _find(unquote(object_id))) is None:
+            return self._run_action(request)
+        if (found := _find_task(unquote(object_id))) is None:
             raise Http404("There is no such task. It may not be committed yet, or be older than the option `keep`.")
         title = one_line(found.task or found.job.name)
-        return self._page(request, "admin/streamfw/task/task.html", {"title": title, **task_values(found)})
+        return self._render(request, "admin/streamfw/task/task.html", {"title": title, **task_context(found)})
 
-    def _act(self, request: HttpRequest) -> HttpResponse:
+    def _run_action(self, request: HttpRequest) -> HttpResponse:
+        """Retry or cancel the selected tasks, report the result, and redirect to the same page."""
         if not self.has_change_permission(request):
             raise PermissionDenied
         action = request.POST.get("action", "").lower()
-        marks = request.POST.getlist("_selected_action")
-        if len(marks) > ROWS:
-            raise BadRequest(f"at most {ROWS} tasks can be selected")
-        if action not in _VERBS or not marks:
+        selection = request.POST.getlist("_selected_action")  # each is a task's round and its id
+        if len(selection) > ROWS_PER_PAGE:
+            raise BadRequest(f"at most {ROWS_PER_PAGE} tasks can be selected")
+        if action not in _PAST_TENSES or not selection:
             self.message_user(request, "Select tasks and an action. Nothing was changed.", messages.WARNING)
             return HttpResponseRedirect(request.get_full_path())
-        rounds = {id: round for round, _, id in (mark.partition(" ") for mark in marks)}
-        done, left = ask(lambda connection: change(connection, rounds, retry=action == "retry"))
-        verb = _VERBS[action]
-        for id, name in done.items():
+        rounds = {id: round for round, _, id in (item.partition(" ") for item in selection)}
+        changed, unchanged = run_on_store(
+            lambda connection: retry_or_cancel(connection, rounds, retry=action == "retry")
+        )
+        verb = _PAST_TENSES[action]
+        for id, name in changed.items():
             self.log_change(request, self.model(id=id, name=one_line(name)), f"{verb.capitalize()}.")
-        if done:
-            self.message_user(request, f"{counted(len(done), 'task')} {verb}.", messages.SUCCESS)
-        for id, reason in list(left.items())[:_REASONS]:
+        if changed:
+            self.message_user(request, f"{counted(len(changed), 'task')} {verb}.", messages.SUCCESS)
+        for id, reason in list(unchanged.items())[:_MAX_REASONS_SHOWN]:
             self.message_user(request, f"Task {one_line(id[:200])} was not {verb}: {reason}.", messages.WARNING)
-        if len(left) > _REASONS:
-            self.message_user(request, f"In all, {len(left)} tasks were not {verb}.", messages.WARNING)
+        if len(unchanged) > _MAX_REASONS_SHOWN:
+            self.message_user(request, f"In all, {len(unchanged)} tasks were not {verb}.", messages.WARNING)
         return HttpResponseRedirect(request.get_full_path())
 
 
-def _find(id: str) -> Found | None:
+def _find_task(id: str) -> JobView | None:
     """Return a task, but no other job, because the permission is only about tasks."""
-    found = ask(lambda connection: look_up(connection, id))
+    found = run_on_store(lambda connection: look_up_job(connection, id))
     return found if found is not None and is_task_queue(found.job.name) else None

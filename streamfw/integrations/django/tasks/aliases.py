@@ -1,4 +1,8 @@
-"""The aliases of ``settings.TASKS`` that use this backend: their queues, options and mistakes."""
+"""The aliases of ``settings.TASKS`` that use this backend: their queues, their options, and the checks of both.
+
+A *mistake* is an error in the settings. The private checks yield pairs of a subscript such as ``['OPTIONS']['keep']``
+and a text.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +20,32 @@ from streamfw.engine.assembly.checks.declaration_checks import option_mistakes
 from streamfw.errors import ConfigError
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
-from streamfw.util.django_setup import BACKEND, task_aliases
+from streamfw.util.django_setup import TASK_BACKEND, task_aliases
 from streamfw.util.near import near
 from streamfw.vocabulary.declaration import declare
 
 from .api import Task
-from .options import OF_CALL, OF_TASK, declared_options, no_option, task_option_mistakes
-from .periodic import Periodic
+from .options import CALL_OPTIONS, TASK_OPTIONS, declared_options, task_option_mistakes, unknown_option_text
+from .periodic import PeriodicTask
 
-_OF_SUBSCRIBER: Final = ("workers", *OF_CALL)
-_OPTIONS: Final = (*_OF_SUBSCRIBER, "keep", "database", "tasks", "schedules")
+_SUBSCRIBER_OPTIONS: Final = ("workers", *CALL_OPTIONS)
+_OPTIONS: Final = (*_SUBSCRIBER_OPTIONS, "keep", "database", "tasks", "schedules")
 _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
-_LONGEST: Final = 200  # bytes of a name, which every database can index
+_MAX_NAME_BYTES: Final = 200  # so that every database can index a name
 _DEFAULT: Final = "default"
 
 
-class Alias:
-    """One entry of ``settings.TASKS``. Only `mistakes` works if there are any."""
+class TaskAlias:
+    """One entry of ``settings.TASKS``. If it has mistakes, only `mistakes` may be called."""
 
     def __init__(self, name: str, params: Mapping[str, Any]) -> None:
         self.name = name
         self._params = params
         self._queues = params.get("QUEUES", [_DEFAULT])
         self._options = params.get("OPTIONS", {})
-        self.prefix = f"tasks.{_escaped(name).replace('.', '%2E')}."
-        self._names: dict[str, str] = {}  # by queue
+        # Of the names that its tasks are published to.
+        self.prefix = f"tasks.{_escape_name_part(name).replace('.', '%2E')}."
+        self._names_by_queue: dict[str, str] = {}
 
     @property
     def queues(self) -> list[str]:
@@ -56,7 +61,7 @@ class Alias:
     @property
     def subscriber_options(self) -> dict[str, Any]:
         """The options of each subscriber."""
-        return {"attempts": 1} | {name: self._options[name] for name in _OF_SUBSCRIBER if name in self._options}
+        return {"attempts": 1} | {name: self._options[name] for name in _SUBSCRIBER_OPTIONS if name in self._options}
 
     @cached_property
     def database(self) -> str:
@@ -75,9 +80,9 @@ class Alias:
         return options
 
     @property
-    def schedules(self) -> list[Periodic]:
+    def schedules(self) -> list[PeriodicTask]:
         """The periodic tasks."""
-        return [Periodic(self.name, key, entry) for key, entry in self._options.get("schedules", {}).items()]
+        return [PeriodicTask(self.name, key, entry) for key, entry in self._options.get("schedules", {}).items()]
 
     def options_of(self, task: Task) -> Mapping[str, Any]:
         """Return the options of a task. Those of the settings replace those of its decorator."""
@@ -85,81 +90,85 @@ class Alias:
             return declared_options(task)
         return {**declared_options(task), **self._options["tasks"].get(task.module_path, {})}
 
-    def name_of(self, queue: str) -> str:
+    def message_name(self, queue: str) -> str:
         """Return the name that the tasks of a queue are published to."""
         if not self._queues:
             queue = _DEFAULT
-        if queue not in self._names:
-            self._names[queue] = self.prefix + _escaped(queue)
-        return self._names[queue]
+        if queue not in self._names_by_queue:
+            self._names_by_queue[queue] = self.prefix + _escape_name_part(queue)
+        return self._names_by_queue[queue]
 
-    def handler_of(self, queue: str) -> str:
+    def handler_name(self, queue: str) -> str:
         """Return the name of a queue's handler, for ``--only`` and the settings. It cannot have a dot."""
         words = ["tasks", queue] if self.name == _DEFAULT else ["tasks", self.name, queue]
         return re.sub(r"\W", "_", "_".join(words))
 
     def mistakes(self) -> list[ConfigError]:
         """Return what is wrong with the entry."""
-        found = [*self._key_mistakes(), *self.queue_mistakes(), *self._option_mistakes()]
-        return [self.mistake(where, text) for where, text in found]
+        mistakes = [*self._key_mistakes(), *self.queue_mistakes(), *self._option_mistakes()]
+        return [self.mistake(where, text) for where, text in mistakes]
 
     def mistake(self, where: str, text: str) -> ConfigError:
-        """Return the error for a place in the entry."""
+        """Return the error for a part of the entry. `where` is its subscript, such as ``['QUEUES']``."""
         return ConfigError(f"settings.TASKS[{self.name!r}]{where}", text)
 
     def _key_mistakes(self) -> Iterator[tuple[str, str]]:
-        for key in self._params if self._params.get("BACKEND") == BACKEND else ():  # a subclass may have more
+        for key in self._params if self._params.get("BACKEND") == TASK_BACKEND else ():  # a subclass may have more
             if str(key).lower() in _OPTIONS:
                 yield f"[{key!r}]", f"is an option: write 'OPTIONS': {{{key.lower()!r}: ..}}"
             elif key not in _KEYS:
                 yield f"[{key!r}]", f"there is no such key: the keys are {', '.join(_KEYS)}"
 
     def queue_mistakes(self) -> Iterator[tuple[str, str]]:
-        """Yield the place and the text of each mistake in ``QUEUES``."""
+        """Yield the subscript and the text of each mistake in ``QUEUES``."""
         if isinstance(self._queues, str | bytes) or not isinstance(self._queues, Collection):
             yield "['QUEUES']", f"a list of names is needed, not {self._queues!r}: write ['default', 'mail']"
             return
         for queue in self._queues:
             if not isinstance(queue, str) or not queue:
                 yield "['QUEUES']", f"{queue!r} is no name: write text that is not empty"
-            elif len(self.name_of(queue).encode()) > _LONGEST:
-                yield "['QUEUES']", f"{self.name_of(queue)!r} has over {_LONGEST} bytes: shorten the queue's name"
+            elif len(self.message_name(queue).encode()) > _MAX_NAME_BYTES:
+                yield (
+                    "['QUEUES']",
+                    f"{self.message_name(queue)!r} has over {_MAX_NAME_BYTES} bytes: shorten the queue's name",
+                )
 
     def _option_mistakes(self) -> Iterator[tuple[str, str]]:
         if not isinstance(self._options, Mapping):
             yield "['OPTIONS']", f"a dict is needed, not {type(self._options).__name__}: write {{'workers': 4}}"
             return
         for option in self._options:
-            if option in OF_TASK and option not in _OPTIONS:
+            if option in TASK_OPTIONS and option not in _OPTIONS:
                 yield f"['OPTIONS'][{option!r}]", f"it belongs to one task: write 'tasks': {{PATH: {{{option!r}: ..}}}}"
             elif option not in _OPTIONS:
-                yield f"['OPTIONS'][{option!r}]", no_option(option, _OPTIONS, self._options[option])
+                yield f"['OPTIONS'][{option!r}]", unknown_option_text(option, _OPTIONS, self._options[option])
+        # `print` stands in for a handler.
         for option, text in option_mistakes(declare(print, "tasks", self.subscriber_options)):
             yield f"['OPTIONS'][{option!r}]", text
         use = ComponentUse(brokers={_DEFAULT: MemoryBroker()}, subscribers=(), publishes=False)
         for text in Jobs(keep=self.keep, store=_DEFAULT).check(use):
             yield "['OPTIONS']['keep']", text
-        for option, found in (
+        for option, mistakes in (
             ("database", self._database_mistakes()),
             ("tasks", self._task_mistakes()),
             ("schedules", self._schedule_mistakes()),
         ):
-            yield from ((f"['OPTIONS'][{option!r}]{where}", text) for where, text in found)
+            yield from ((f"['OPTIONS'][{option!r}]{where}", text) for where, text in mistakes)
 
     def _database_mistakes(self) -> Iterator[tuple[str, str]]:
         if self.names_database and self.database not in settings.DATABASES:
             yield "", f"settings.DATABASES has no {self.database!r}{near(self.database, settings.DATABASES)}"
         for name in task_aliases()[:1]:
-            first = Alias(name, settings.TASKS[name])
+            first = TaskAlias(name, settings.TASKS[name])
             if isinstance(first._options, Mapping) and first.database != self.database:
                 yield "", f"the alias {name!r} has its tasks in {first.database!r}: give all aliases the same database"
 
     def _task_mistakes(self) -> Iterator[tuple[str, str]]:
-        given: Any = self.task_options
-        if not isinstance(given, Mapping):
+        task_options: Any = self.task_options
+        if not isinstance(task_options, Mapping):
             yield "", "a dict is needed: write {'shop.tasks.report': {'attempts': 3}}"
             return
-        for path, options in given.items():
+        for path, options in task_options.items():
             if not isinstance(path, str):
                 yield f"[{path!r}]", "the path of a task is needed, such as 'shop.tasks.report'"
             elif not isinstance(options, Mapping):
@@ -171,17 +180,17 @@ class Alias:
         if not isinstance(self._options.get("schedules", {}), Mapping):
             yield "", "a dict is needed: write {'nightly': {'task': 'shop.tasks.report', 'cron': '0 3 * * *'}}"
             return
-        for one in self.schedules:
-            yield from ((f"[{one.key!r}]{where}", text) for where, text in one.mistakes())
+        for periodic in self.schedules:
+            yield from ((f"[{periodic.key!r}]{where}", text) for where, text in periodic.mistakes())
 
 
-def sound_aliases() -> list[Alias]:
+def validated_aliases() -> list[TaskAlias]:
     """Return the aliases with this backend. Raises `ConfigError` if there is none, and for the first mistake."""
-    aliases = [Alias(name, settings.TASKS[name]) for name in task_aliases()]
+    aliases = [TaskAlias(name, settings.TASKS[name]) for name in task_aliases()]
     if not aliases:
         raise ConfigError(
             "settings.TASKS",
-            f"no alias has streamfw's backend: write TASKS = {{'default': {{'BACKEND': {BACKEND!r}}}}}",
+            f"no alias has streamfw's backend: write TASKS = {{'default': {{'BACKEND': {TASK_BACKEND!r}}}}}",
         )
     for alias in aliases:
         if mistakes := alias.mistakes():
@@ -198,10 +207,12 @@ def database_of_tasks() -> str:
     return str(DEFAULT_DB_ALIAS)
 
 
-def _escaped(part: str) -> str:
-    """Return a part of a name without signs that have a meaning. The ending ``.dead`` is that of dead letters."""
-    return re.sub(r"[^\w.-]|(?<![^.])d(?=ead\Z)", _percent, part)
+def _escape_name_part(part: str) -> str:
+    """Percent-encode the characters that have a meaning in a name, and an ending ``.dead``, which names
+    dead letters.
+    """
+    return re.sub(r"[^\w.-]|(?<![^.])d(?=ead\Z)", _percent_encode, part)
 
 
-def _percent(sign: re.Match[str]) -> str:
-    return "".join(f"%{byte:02X}" for byte in sign[0].encode(errors="surrogatepass"))
+def _percent_encode(match: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in match[0].encode(errors="surrogatepass"))

@@ -1,4 +1,4 @@
-"""The task API: that of Django 6, or else the backport.
+"""Imports Django's task API: that of Django 6, or else the backport django-tasks.
 
 With both installed, the backport's decorator also creates Django's tasks, because it asks the backend for the class.
 Signals and exceptions are then those of ``django.tasks``.
@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 from django.core.exceptions import ImproperlyConfigured
 
-from streamfw.brokerkit.private.django import task_results
+from streamfw.brokerkit.private.django import task_result_parts
 
 _PACKAGE: Final = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 if find_spec(_PACKAGE) is None:
@@ -29,7 +29,7 @@ import_module(f"{_PACKAGE}.checks")  # the backport registers them only if it is
 
 BaseTaskBackend: Final = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
 InvalidTask: Final[type[Exception]] = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
-RESULTS: Final = task_results(_PACKAGE)
+RESULTS: Final = task_result_parts(_PACKAGE)  # the private parts of Django's task results that we use
 RESULTS.warn()
 Task: TypeAlias = Any  # Django has no types
 TaskResult: TypeAlias = Any

@@ -23,18 +23,18 @@ from streamfw.errors import DecodeError
 from streamfw.message import new_message_id
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from .aliases import Alias
+from .aliases import TaskAlias
 from .api import BaseTaskBackend, InvalidTask, Task, TaskResult, base, exceptions, signals
 from .calls import Call
-from .checks import messages_about
+from .checks import check_alias
 from .database import client
 from .keys import field_mistakes, lock_key, unique_key
 from .options import Task as TaskWithOptions
 from .options import declared_options
-from .registry import find, register
-from .results import REMOVED, removed, result_of
+from .registry import find_task, register_task
+from .results import REMOVED_MARKER, removed_task, result_of
 
-_LONGEST_DELAY: Final = 10**9  # seconds
+_MAX_DELAY_SECONDS: Final = 10**9
 
 
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
@@ -58,7 +58,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
     task_class = TaskWithOptions
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
-        self._alias = Alias(alias, params)
+        self._alias = TaskAlias(alias, params)
         # With wrong queues, every task can be defined, so that the system checks get to report them.
         super().__init__(alias, {**params, "QUEUES": []} if any(self._alias.queue_mistakes()) else params)
 
@@ -70,47 +70,48 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         if options := declared_options(task):
             for option, text in field_mistakes(task, options):
                 raise InvalidTask(f"@task({option}={options[option]!r}): {text}")
-        if not hasattr(task.func, REMOVED):
-            register(task)
+        if not hasattr(task.func, REMOVED_MARKER):
+            register_task(task)
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        """Store a call of `task`, as a part of the open transaction of its database, if there is one. If the task
-        is unique and such a call waits, return the result of that call instead.
+        """Store a call of `task`, as a part of the open transaction of its database, if there is one.
 
-        Raises `TypeError` or `ValueError` for an argument that JSON cannot hold, and `PublishError`.
+        If the task is unique and such a call waits, return the result of that call instead. Raises `TypeError` or
+        `ValueError` for an argument that JSON cannot hold, and `PublishError`.
         """
         return self._enqueue(task, args, kwargs, new_message_id())
 
     def _enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object], id: str) -> TaskResult:
-        events, _ = client()
+        """Do what `enqueue` does, with a given id for the task."""
+        sync_app, _ = client()
         self.validate_task(task)
-        result, body = self._prepared(task, args, kwargs, id)
-        own = self._alias.options_of(task)
-        name = self._alias.name_of(task.queue_name)
+        result, body = self._build_call(task, args, kwargs, id)
+        task_options = self._alias.options_of(task)
+        name = self._alias.message_name(task.queue_name)
         options = PublishOptions(message_id=id, priority=-int(task.priority))
-        if lock := own and own.get("lock"):
+        if lock := task_options and task_options.get("lock"):
             options["key"] = lock_key(task, lock, result.args, result.kwargs)
         if task.run_after is not None:
-            options["delay"] = max(0.0, _seconds_until(task, result))
-        connection = _connection(self._alias, "enqueue")
+            options["delay"] = max(0.0, _delay_of(task, result))
+        connection = _django_connection(self._alias, "enqueue")
         options["using"] = connection
-        if unique := own and own.get("unique"):
+        if unique := task_options and task_options.get("unique"):
             key = unique_key(task, unique, result.args, result.kwargs)
-            with _transaction(connection, events.app, one_statement=False):
+            with _enqueue_transaction(connection, sync_app.app, one_statement=False):
                 if (waiting := self._store_unique(result, name, body, key, options)) is not None:
                     return waiting
         else:
-            with _transaction(connection, events.app):
-                events.publish(name, body, **options)
+            with _enqueue_transaction(connection, sync_app.app):
+                sync_app.publish(name, body, **options)
         signals.task_enqueued.send_robust(type(self), task_result=result)
         return result
 
     def _store_unique(
         self, result: TaskResult, name: str, body: bytes, key: str, options: PublishOptions
     ) -> TaskResult | None:
-        """Store a call, or return the result of the call that waits with this key."""
-        events, _ = client()
-        placed = events.publish_unique(name, body, key, **options)
+        """Store a unique call and return None, or return the result of the call that already waits with this key."""
+        sync_app, _ = client()
+        placed = sync_app.publish_unique(name, body, key, **options)
         if placed.message_id == result.id:
             return None
         with suppress(exceptions.TaskResultDoesNotExist):
@@ -119,12 +120,13 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
             return replace(result, id=placed.message_id)  # its record is newer than the snapshot of this transaction
         # Postgres delivers a discarded call after all, if the one that it met was taken before the commit. Such a call
         # has no record, and no caller has its id.
-        events.publish_unique(name, body, key, if_waiting="replace", **options)
+        sync_app.publish_unique(name, body, key, if_waiting="replace", **options)
         return None
 
-    def _prepared(
+    def _build_call(
         self, task: Task, args: Sequence[object], kwargs: Mapping[str, object], id: str
     ) -> tuple[TaskResult, bytes]:
+        """Return the result that `enqueue` hands out, and the body of the task's message."""
         try:
             result = base.TaskResult(
                 task=task,
@@ -156,17 +158,19 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
                 "JSON: pass flat data, such as the pk of a model"
             ) from None
         except (TypeError, ValueError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError
-            raise kind(
+            error_type = TypeError if isinstance(error, TypeError) else ValueError
+            raise error_type(
                 f"{error}. The arguments of {task.module_path} are stored as JSON: pass text, finite numbers, lists "
                 "and dicts, such as the pk of a model, or str() of a lazy text"
             ) from error
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Return the state of a task, also of one that the code no longer has. Raises Django's
-        ``TaskResultDoesNotExist``, and `BrokerError`."""
-        events, jobs = client()
-        details = events.call(jobs.details, str(result_id), using=_connection(self._alias, "get_result"))
+        """Return the state of a task, also of one that the code no longer has.
+
+        Raises Django's ``TaskResultDoesNotExist``, and `BrokerError`.
+        """
+        sync_app, jobs = client()
+        details = sync_app.call(jobs.details, str(result_id), using=_django_connection(self._alias, "get_result"))
         if details is None or details.input is None or not details.job.name.startswith(self._alias.prefix):
             raise exceptions.TaskResultDoesNotExist(result_id)
         try:
@@ -174,29 +178,32 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         except DecodeError as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
         try:
-            task = find(call.task)
+            task = find_task(call.task)
         except Exception:  # also of a module that can no longer be imported
-            task = removed(call.task)
+            task = removed_task(call.task)
         return result_of(details, call, task, self.alias)
 
     def check(self, **kwargs: object) -> Iterator[checks.CheckMessage]:
         """Yield the messages of Django's system checks."""
-        return messages_about(self._alias)
+        return check_alias(self._alias)
 
 
-def _seconds_until(task: Task, result: TaskResult) -> float:
+def _delay_of(task: Task, result: TaskResult) -> float:
+    """Return the seconds from a call's enqueueing to its ``run_after``. Raises ``InvalidTask`` if they are too many."""
     now = result.enqueued_at
     if timezone.is_aware(task.run_after) and not settings.USE_TZ:
         now = now.astimezone()
     seconds: float = (task.run_after - now).total_seconds()
-    if abs(seconds) < _LONGEST_DELAY:  # a difference of local times is wrong by an hour across a change of the clocks
+    # A difference of local times is wrong by an hour across a change of the clocks.
+    if abs(seconds) < _MAX_DELAY_SECONDS:
         seconds = task.run_after.timestamp() - now.timestamp()
-    if seconds >= _LONGEST_DELAY:
+    if seconds >= _MAX_DELAY_SECONDS:
         raise InvalidTask(f"run_after={task.run_after} of {task.module_path}: choose a time within the next 31 years.")
     return seconds
 
 
-def _connection(alias: Alias, method: str) -> BaseDatabaseWrapper:
+def _django_connection(alias: TaskAlias, method: str) -> BaseDatabaseWrapper:
+    """Return this thread's connection to the tasks' database. In an event loop, raise with advice about `method`."""
     if asyncio._get_running_loop() is not None:
         raise SynchronousOnlyOperation(f"{method}() would block the event loop: write `await a{method}(..)`.")
     CALLERS.require()
@@ -211,7 +218,13 @@ def _is_memory(app: App) -> bool:
     return (sandbox.copy_for(app, publishes_only=False) or app).broker().process_local
 
 
-def _transaction(connection: BaseDatabaseWrapper, app: App, one_statement: bool = True) -> AbstractContextManager[None]:
+def _enqueue_transaction(
+    connection: BaseDatabaseWrapper, app: App, one_statement: bool = True
+) -> AbstractContextManager[None]:
+    """Return the context in which a task's message and record are stored together.
+
+    `one_statement`: on Postgres a single statement stores both, so it needs no transaction.
+    """
     if connection.in_atomic_block:
         connection.validate_no_broken_transaction()
         return nullcontext()

@@ -32,7 +32,7 @@ class Call(msgspec.Struct, kw_only=True):
         """Return the body. Raises `ValueError` for an argument that JSON cannot hold."""
         fields = msgspec.structs.asdict(self)
         fields["run_after"] = self.run_after and self.run_after.isoformat()
-        return encoded(fields)
+        return encode_json(fields)
 
     @staticmethod
     def of(body: bytes) -> Call:
@@ -50,9 +50,9 @@ class Call(msgspec.Struct, kw_only=True):
 _decode: Final = msgspec.json.Decoder(Call).decode
 
 
-def encoded(value: object) -> bytes:
+def encode_json(value: object) -> bytes:
     """Return the JSON of a value that Django has normalised. Raises `ValueError` if JSON cannot hold it."""
-    if value is None:  # the encoder is built anew for each value, which costs more than such a result
+    if value is None:  # the encoder is built again for each value, which costs more than such a result
         return b"null"
     if type(value) is int:
         return b"%d" % value

@@ -17,21 +17,21 @@ from streamfw.util.django_setup import task_aliases
 from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED, declarations
 
-from .aliases import Alias, database_of_tasks
+from .aliases import TaskAlias, database_of_tasks
 from .database import broker_of_tasks
 from .loading import import_tasks
-from .placement import is_empty, stranded, unchosen
+from .placement import is_empty_database, stranded_tasks_warning, unchosen_database_warning
 from .references import reference_mistakes
 
 
-def messages_about(alias: Alias) -> Iterator[checks.CheckMessage]:
-    """Yield the mistakes of an alias. Those of the project come with the first alias."""
+def check_alias(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
+    """Yield the mistakes of an alias. Those that concern the whole project are yielded for the first alias."""
     mistakes = alias.mistakes()
     for mistake in mistakes or reference_mistakes(alias):
         yield checks.Error(str(mistake), id="streamfw.E101")
-    for one in () if mistakes else alias.schedules:
-        for text in one.schedule.warnings():
-            yield checks.Warning(f"The schedule {one.name!r} of settings.TASKS: {text}.", id="streamfw.W105")
+    for periodic in () if mistakes else alias.schedules:
+        for text in periodic.schedule.warnings():
+            yield checks.Warning(f"The schedule {periodic.name!r} of settings.TASKS: {text}.", id="streamfw.W105")
     names = task_aliases()
     if names[:1] != [alias.name]:
         return
@@ -42,8 +42,8 @@ def messages_about(alias: Alias) -> Iterator[checks.CheckMessage]:
             id="streamfw.E102",
         )
     if not mistakes:
-        yield from _about_database(alias)
-    yield from _about_cron()
+        yield from _check_database(alias)
+    yield from _check_cron_handlers()
     database = connections[database_of_tasks()]
     may_collide = database.vendor == "sqlite" and not database.settings_dict["OPTIONS"].get("transaction_mode")
     if may_collide and not under_django_tests():
@@ -52,8 +52,8 @@ def messages_about(alias: Alias) -> Iterator[checks.CheckMessage]:
             hint=f"Add 'OPTIONS': {{'transaction_mode': 'IMMEDIATE'}} to settings.DATABASES[{database.alias!r}].",
             id="streamfw.W101",
         )
-    aliases = [Alias(name, settings.TASKS[name]) for name in names]
-    if len(keeps := {one.keep for one in aliases if not one.mistakes()}) > 1:
+    aliases = [TaskAlias(name, settings.TASKS[name]) for name in names]
+    if len(keeps := {other.keep for other in aliases if not other.mistakes()}) > 1:
         yield checks.Warning(
             f"The aliases of settings.TASKS differ in 'keep', and all results stay for the longest time, {max(keeps)}.",
             hint="Give each alias the same 'keep' in its OPTIONS.",
@@ -61,31 +61,35 @@ def messages_about(alias: Alias) -> Iterator[checks.CheckMessage]:
         )
 
 
-def _about_database(alias: Alias) -> Iterator[checks.CheckMessage]:
+def _check_database(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
+    """Yield a message if the tasks have no usable database, or if the project should choose one."""
     try:
         broker_of_tasks(read()[0], {})
     except ConfigError as error:
-        if is_empty(alias.database):
+        if is_empty_database(alias.database):
             yield checks.Error(str(error), id="streamfw.E103")
         else:  # a project that enqueues nothing works
             yield checks.Warning(str(error), id="streamfw.W106")
         return
-    if not alias.names_database and (warning := unchosen()) is not None:
+    if not alias.names_database and (warning := unchosen_database_warning()) is not None:
         yield warning
 
 
-def _about_cron() -> Iterator[checks.CheckMessage]:
-    """Yield the warnings about each ``@cron`` that is imported. ``streamfw check`` tells those of a whole app."""
+def _check_cron_handlers() -> Iterator[checks.CheckMessage]:
+    """Yield the warnings about each ``@cron`` that is imported. ``streamfw check`` reports those of a whole app."""
     import_tasks()  # another check reports its failures
     for handler in sorted(MARKED, key=location_of):
-        for d in declarations(handler):
-            for text in d.source.warnings() if isinstance(d.source, Cron) else ():
+        for declaration in declarations(handler):
+            for text in declaration.source.warnings() if isinstance(declaration.source, Cron) else ():
                 yield checks.Warning(f"{name_of(handler)} ({location_of(handler)}): {text}.", id="streamfw.W105")
 
 
 def _check_stranded(databases: Collection[str] | None = None, **_: object) -> list[checks.CheckMessage]:
-    """Django gives `databases` to checks that may query, as in ``migrate`` and ``check --database``."""
-    warning = stranded(database_of_tasks()) if databases and not under_django_tests() else None
+    """Warn of tasks that are stranded in another database than the configured one.
+
+    Django gives `databases` only to checks that may query, as in ``migrate`` and ``check --database``.
+    """
+    warning = stranded_tasks_warning(database_of_tasks()) if databases and not under_django_tests() else None
     return [] if warning is None else [warning]
 
 

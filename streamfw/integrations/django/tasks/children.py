@@ -16,22 +16,22 @@ from streamfw.engine.assembly.built import Built
 from streamfw.engine.runtime.offload.dispatch import Runner
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.errors import ConfigError
-from streamfw.integrations.django.urls import USED
+from streamfw.integrations.django.urls import BROKER_ALIASES
 from streamfw.jobs.history import Details
-from streamfw.util.django_setup import VARIABLE
+from streamfw.util.django_setup import SETTINGS_VARIABLE
 
 from .api import TaskResult
 from .calls import Call
 from .loading import load_project
-from .references import named_task
+from .references import import_task
 from .results import result_of
-from .values import arguments, storable
+from .values import encode_result, positional_arguments
 
-_task_at = cache(named_task)
+_cached_task = cache(import_task)
 
 
-class Children:
-    """The way from the tasks of one app to its child processes. `built` is None in tests, which get no child."""
+class ChildProcesses:
+    """Sends the tasks of one app to its child processes. `built` is None in tests, which get no child."""
 
     def __init__(self) -> None:
         self.built: Built | None = None
@@ -43,14 +43,25 @@ class Children:
             return
         self.built = built
         handlers = list(TASK_HANDLERS)  # another handler may be unhashable
-        workers = sum(one.declaration.workers for one in built.subscribers if one.declaration.handler in handlers)
-        target = Target(where="a task", module=__name__, name=_call.__name__, prepare=partial(_prepare, set(USED)))
+        workers = sum(
+            subscriber.declaration.workers
+            for subscriber in built.subscribers
+            if subscriber.declaration.handler in handlers
+        )
+        target = Target(
+            where="a task", module=__name__, name=_call.__name__, prepare=partial(_prepare, set(BROKER_ALIASES))
+        )
         self._run = built.offload.in_process(target, workers, on_demand=True)
 
     async def call(self, result: TaskResult, details: Details, call: Call) -> object:
-        """Return the task's value or its error. A `SystemExit` that is raised here would end the event loop."""
-        if not os.environ.get(VARIABLE):
-            return ConfigError(call.task, f'run_in="process": a child process cannot find the settings: set {VARIABLE}')
+        """Run a task in a child, and return its value or its error.
+
+        The error is not raised, because a `SystemExit` that is raised here would end the event loop.
+        """
+        if not os.environ.get(SETTINGS_VARIABLE):
+            return ConfigError(
+                call.task, f'run_in="process": a child process cannot find the settings: set {SETTINGS_VARIABLE}'
+            )
         try:
             return await self._run(result.task.module_path, details, call, result.backend)
         except BaseException as error:
@@ -59,13 +70,16 @@ class Children:
 
 def _prepare(databases_of_brokers: set[str]) -> None:
     """Import the project when a child starts, so that no time limit pays for it."""
-    USED.update(databases_of_brokers)
+    BROKER_ALIASES.update(databases_of_brokers)
     if apps.ready:
         load_project()
 
 
 def _call(path: str, details: Details, call: Call, alias: str) -> object:
-    """Runs in the child. The parent has found a task at `path`, so its module may be imported."""
-    result = result_of(details, call, _task_at(path), alias, "RUNNING")
-    value, _ = storable(result.task.call(*arguments(result), **result.kwargs), call)
+    """Call a task in the child, and return its storable value.
+
+    The parent has found a task at `path`, so its module may be imported.
+    """
+    result = result_of(details, call, _cached_task(path), alias, "RUNNING")
+    value, _ = encode_result(result.task.call(*positional_arguments(result), **result.kwargs), call)
     return value

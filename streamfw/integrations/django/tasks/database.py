@@ -1,4 +1,4 @@
-"""The place of tasks: the broker in one of Django's databases, and the records there."""
+"""Finds the broker that stores Django's tasks in one of its databases, and builds the app that enqueues them."""
 
 from __future__ import annotations
 
@@ -11,35 +11,38 @@ from django.core.signals import setting_changed
 from django.db import DEFAULT_DB_ALIAS
 
 from streamfw.app import App
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django
 from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError
 from streamfw.integrations.django.urls import alias_of
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
-from streamfw.jobs.keeper import Keeper
-from streamfw.util.task_names import FIRINGS
+from streamfw.jobs.keeper import JobMonitor
+from streamfw.util.task_names import FIRINGS_PREFIX
 
-from .aliases import Alias, database_of_tasks, sound_aliases
-from .placement import is_empty
+from .aliases import TaskAlias, database_of_tasks, validated_aliases
+from .placement import is_empty_database
 
 
 class TaskJobs(Jobs):
-    """The records of all tasks and their firings. An app has one `Jobs`, so this also serves `others`."""
+    """Keeps the records of all tasks and of their schedules' firings.
+
+    An app can have only one `Jobs`, so this one also serves `others`, those that the project has declared.
+    """
 
     detailed = True
     name = "Jobs"
 
-    def __init__(self, aliases: Sequence[Alias], store: str, others: Sequence[Jobs] = ()) -> None:
-        names = [alias.name_of(queue) for alias in aliases for queue in alias.queues]
-        names += [FIRINGS + periodic.name for alias in aliases for periodic in alias.schedules]
+    def __init__(self, aliases: Sequence[TaskAlias], store: str, others: Sequence[Jobs] = ()) -> None:
+        names = [alias.message_name(queue) for alias in aliases for queue in alias.queues]
+        names += [FIRINGS_PREFIX + periodic.name for alias in aliases for periodic in alias.schedules]
         keep = max([*(alias.keep for alias in aliases), *(jobs.keep for jobs in others)])
         super().__init__(*names, *(name for jobs in others for name in jobs.names), keep=keep, store=store)
         self._others = others
 
-    def attach(self, keeper: Keeper) -> None:
-        """See `Jobs.attach`."""
+    def attach(self, keeper: JobMonitor) -> None:
+        """Attach this object and the project's own `Jobs`; see `Jobs.attach`."""
         super().attach(keeper)
         for jobs in self._others:
             jobs.attach(keeper)
@@ -48,21 +51,23 @@ class TaskJobs(Jobs):
 def is_database_of_tasks(url: object) -> bool:
     """Return whether a broker is ``django://`` for the database of the tasks."""
     with suppress(ValueError):  # the build reports it
-        return is_django(url) and alias_of(unwrapped(str(url))) == database_of_tasks()
+        return is_django(url) and alias_of(strip_quotes(str(url))) == database_of_tasks()
     return False
 
 
-def broker_of_tasks(settings: Settings, given: Mapping[str, object]) -> tuple[str, str]:
+def broker_of_tasks(settings: Settings, code_brokers: Mapping[str, object]) -> tuple[str, str]:
     """Return the name and URL of the broker for tasks: one that is their database, or else a new one.
-    `given`: the brokers of the code. Raises `ConfigError`."""
+
+    `code_brokers` has the brokers that the code names. Raises `ConfigError`.
+    """
     database = database_of_tasks()
-    if is_empty(database):
+    if is_empty_database(database):
         raise ConfigError(
             "settings.TASKS",
             f"settings.DATABASES[{database!r}] is empty: choose the database of the tasks with 'OPTIONS': "
             "{'database': NAME}",
         )
-    urls = {name: table["url"] for name, table in settings.brokers.items() if table.get("url")} | dict(given)
+    urls = {name: table["url"] for name, table in settings.brokers.items() if table.get("url")} | dict(code_brokers)
     for name in ("default", *urls):
         if is_database_of_tasks(urls.get(name)):
             return name, str(urls[name])
@@ -74,9 +79,11 @@ def broker_of_tasks(settings: Settings, given: Mapping[str, object]) -> tuple[st
 
 @cache
 def client() -> tuple[SyncApp, TaskJobs]:
-    """Return the app through which this process enqueues and reads. It works on the caller's connection and never
-    runs, so it may pass through a fork. Raises `ConfigError`."""
-    jobs = TaskJobs(sound_aliases(), "default")
+    """Return the app through which this process enqueues and reads tasks, and its `Jobs`.
+
+    It works on the caller's connection and never runs, so it may pass through a fork. Raises `ConfigError`.
+    """
+    jobs = TaskJobs(validated_aliases(), "default")
     app = App(components=[jobs])
     settings = app.settings
     name, url = broker_of_tasks(settings, {})

@@ -18,7 +18,7 @@ from streamfw.util.signatures import signature_of
 
 from .api import Task
 
-_LONGEST: Final = 100  # characters of a key that is stored as it is
+_MAX_PLAIN_KEY_LENGTH: Final = 100  # characters of a key that is stored as it is
 
 
 def key_mistake(value: object) -> str | None:
@@ -28,30 +28,31 @@ def key_mistake(value: object) -> str | None:
     if not isinstance(value, str) or not value:
         return f"{value!r} is no key: write True, or text such as 'user-{{pk}}'"
     try:
-        if all(name.isidentifier() for name in _names_in(value)):
+        if all(name.isidentifier() for name in _argument_names_in(value)):
             return None
     except ValueError as error:
         return f"{value!r} is no format: {error}"
     return f"each field of {value!r} must name an argument, as in 'user-{{pk}}'"
 
 
-def _names_in(key: str) -> list[str]:
+def _argument_names_in(key: str) -> list[str]:
     return [re.split(r"[.\[]", name)[0] for _, name, _, _ in Formatter().parse(key) if name is not None]
 
 
 def field_mistakes(task: Task, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield each option whose key names an argument that the task lacks, with a text."""
     parameters = _signature(task).parameters
-    if any(one.kind is one.VAR_KEYWORD for one in parameters.values()):
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return
     for option in ("lock", "unique"):
         key = options.get(option)
-        for name in _names_in(key) if isinstance(key, str) else ():
+        for name in _argument_names_in(key) if isinstance(key, str) else ():
             if name not in parameters:
                 yield option, f"{task.module_path} has no argument {name!r}{near(name, parameters)}"
 
 
 def _signature(task: Task) -> inspect.Signature:
+    """Return the signature of a task's function, without its context parameter."""
     signature = signature_of(task.func)
     if task.takes_context:
         return signature.replace(parameters=list(signature.parameters.values())[1:])
@@ -70,39 +71,46 @@ def arguments_of(task: Task, args: Sequence[object], kwargs: Mapping[str, object
 
 def lock_key(task: Task, key: str | bool, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return the key of a call's lock. True stands for the task, with any arguments."""
-    return _storable(_filled(task, key, args, kwargs) if isinstance(key, str) else task.module_path)
+    return _storable_key(_format_key(task, key, args, kwargs) if isinstance(key, str) else task.module_path)
 
 
 def unique_key(task: Task, key: str | bool, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Return the unique key of a call. True stands for the task with these arguments, by position or by name."""
     if isinstance(key, str):
-        return _storable(_filled(task, key, args, kwargs))
+        return _storable_key(_format_key(task, key, args, kwargs))
     parameters = _signature(task).parameters
-    given = {
+    non_defaults = {
         name: value
         for name, value in arguments_of(task, args, kwargs).items()
         if name not in parameters or not _is_default(value, parameters[name].default)
     }
-    text = json.dumps(json.loads(json.dumps(given)), sort_keys=True)  # keys of several types cannot be sorted
-    return _storable(f"{task.module_path} {text}")
+    text = json.dumps(json.loads(json.dumps(non_defaults)), sort_keys=True)  # keys of several types cannot be sorted
+    return _storable_key(f"{task.module_path} {text}")
 
 
 def _is_default(value: object, default: object) -> bool:
-    """A default need not be JSON."""
+    """Return whether an argument equals its default.
+
+    They are compared as objects, because a default need not be JSON.
+    """
     return value is default or (type(value) is type(default) and value == default)
 
 
-def _filled(task: Task, key: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
-    arguments = arguments_of(task, args, kwargs) if _names_in(key) else {}
+def _format_key(task: Task, key: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
+    arguments = arguments_of(task, args, kwargs) if _argument_names_in(key) else {}
     try:
         return key.format_map(arguments)
     except (LookupError, AttributeError, TypeError, ValueError) as error:
         raise ValueError(f"the key {key!r} of {task.module_path} does not fit these arguments: {error!r}") from None
 
 
-def _storable(key: str) -> str:
-    """Return a key that every database can store and index. A digest makes it longer than any unchanged key."""
-    if 0 < len(key) <= _LONGEST and key.isprintable():
+def _storable_key(key: str) -> str:
+    """Return a key that every database can store and index.
+
+    A long or unprintable key is replaced by its start and a digest. That is longer than any unchanged key, so the two
+    cannot collide.
+    """
+    if 0 < len(key) <= _MAX_PLAIN_KEY_LENGTH and key.isprintable():
         return key
     digest = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
     return f"{ascii(key[:50])[:50]:<50} {digest}"

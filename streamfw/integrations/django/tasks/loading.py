@@ -19,13 +19,13 @@ from django.utils.module_loading import module_has_submodule
 
 from streamfw.errors import ConfigError
 
-from .registry import forget
+from .registry import forget_tasks_of
 from .sources import spellings_of_task
 
-SKIPPED: Final = "streamfw.W004"
+SKIPPED_CHECK_ID: Final = "streamfw.W004"  # the system check for a module that workers run without
 
 
-class Failure(NamedTuple):
+class ImportFailure(NamedTuple):
     """A module that cannot be imported. `is_fatal`: no worker starts."""
 
     module: str
@@ -34,60 +34,69 @@ class Failure(NamedTuple):
 
     @property
     def text(self) -> str:
-        """What has happened, and where."""
-        frames = [one for one in traceback.extract_tb(self.error.__traceback__) if one.name == "<module>"]
-        place = ""
+        """A sentence that says what has happened, and where."""
+        frames = [frame for frame in traceback.extract_tb(self.error.__traceback__) if frame.name == "<module>"]
+        location = ""
         if frames and not isinstance(self.error, SyntaxError):
-            place = f" ({frames[-1].filename}, line {frames[-1].lineno})"
-        result = "no worker can start" if self.is_fatal else "workers run without it"
-        return f"{self.module} cannot be imported, so {result}: {type(self.error).__name__}: {self.error}{place}."
+            location = f" ({frames[-1].filename}, line {frames[-1].lineno})"
+        consequence = "no worker can start" if self.is_fatal else "workers run without it"
+        return (
+            f"{self.module} cannot be imported, so {consequence}: {type(self.error).__name__}: {self.error}{location}."
+        )
 
     @property
     def hint(self) -> str:
-        """What to do."""
+        """A sentence that says what to do."""
         if self.is_fatal:
             return "Mend the module, or install what it needs."
-        return f"If you need its tasks, install what it needs. Otherwise add {SKIPPED!r} to SILENCED_SYSTEM_CHECKS."
+        return (
+            f"If you need its tasks, install what it needs. Otherwise add {SKIPPED_CHECK_ID!r} to "
+            "SILENCED_SYSTEM_CHECKS."
+        )
 
 
-def import_tasks() -> list[Failure]:
+def import_tasks() -> list[ImportFailure]:
     """Import the module `tasks` of each application, and return the failures."""
     failures = []
     for application in apps.get_app_configs():
         module = f"{application.name}.tasks"
-        if module_has_submodule(application.module, "tasks") and (error := _import(module)) is not None:
-            is_foreign = isinstance(error, ImportError) and not _passes_tasks(error)
-            failures.append(Failure(module, error, not (is_foreign or _is_installed(application.path))))
+        if module_has_submodule(application.module, "tasks") and (error := _try_import(module)) is not None:
+            is_unrelated = isinstance(error, ImportError) and not _involves_django_tasks(error)
+            failures.append(ImportFailure(module, error, not (is_unrelated or _is_in_site_packages(application.path))))
     return failures
 
 
 def load_project() -> list[str]:
-    """Import the tasks and the URLconf, whose views import further tasks. Return warnings. Raises `ConfigError`."""
+    """Import the tasks and the URLconf, whose views import further tasks, and return warnings.
+
+    Raises `ConfigError` for a failure with which no worker may start.
+    """
     failures = import_tasks()
-    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str) and (error := _import(urls)) is not None:
-        failures.append(Failure(urls, error, True))
+    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str) and (error := _try_import(urls)) is not None:
+        failures.append(ImportFailure(urls, error, True))
     for failure in failures:
         if failure.is_fatal:
             raise ConfigError("Django", f"{failure.text} {failure.hint}") from failure.error
-    if SKIPPED in settings.SILENCED_SYSTEM_CHECKS:
+    if SKIPPED_CHECK_ID in settings.SILENCED_SYSTEM_CHECKS:
         return []
     return [f"{failure.text} {failure.hint}" for failure in failures]
 
 
-def _import(module: str) -> BaseException | None:
+def _try_import(module: str) -> BaseException | None:
+    """Import a module. If that fails, forget the tasks that it has defined, and return the error."""
     try:
         import_module(module)
     except (Exception, SystemExit) as error:
-        forget(module)
+        forget_tasks_of(module)
         return error
     return None
 
 
-def _passes_tasks(error: ImportError) -> bool:
+def _involves_django_tasks(error: ImportError) -> bool:
     """Return whether one of the modules whose import has failed uses Django's ``task``."""
-    files = {one.filename for one in traceback.extract_tb(error.__traceback__) if one.name == "<module>"}
+    files = {frame.filename for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"}
     return any(any(spellings_of_task(ast.parse("".join(linecache.getlines(file))))) for file in files)
 
 
-def _is_installed(path: str) -> bool:
+def _is_in_site_packages(path: str) -> bool:
     return not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)

@@ -7,18 +7,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from streamfw.engine.assembly.checks.declaration_checks import ELSEWHERE, option_mistakes
-from streamfw.util.advice import as_attempts
+from streamfw.engine.assembly.checks.declaration_checks import FOREIGN_OPTIONS, option_mistakes
+from streamfw.util.advice import attempts_remedy
 from streamfw.util.near import near
 from streamfw.vocabulary.declaration import declare
 
 from .api import base
 from .keys import key_mistake
 
-OF_CALL: Final = ("attempts", "backoff", "timeout")
-OF_TASK: Final = (*OF_CALL, "run_in", "unique", "lock")
-_ELSEWHERE: Final = {
-    **ELSEWHERE,
+# Those that the runtime applies to each call; an alias can set them too.
+CALL_OPTIONS: Final = ("attempts", "backoff", "timeout")
+TASK_OPTIONS: Final = (*CALL_OPTIONS, "run_in", "unique", "lock")
+# Our options, by their names in other libraries.
+_FOREIGN_OPTION_NAMES: Final = {
+    **FOREIGN_OPTIONS,
     "queueing_lock": "unique",
     "task_timeout": "timeout",
     "interval": "every",
@@ -27,21 +29,23 @@ _ELSEWHERE: Final = {
     "periodic": "schedules",
     "using": "database",
 }
-_OF_DJANGO: Final = frozenset(one.name for one in fields(base.Task))
+_DJANGO_FIELDS: Final = frozenset(task_field.name for task_field in fields(base.Task))
 
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False, eq=False)
 class Task(base.Task):  # type: ignore[name-defined,misc]  # Django has no types
-    """Django's task with the further keywords of ``@task``, which Django 6.1 and django-tasks pass on. They are one
-    field, which ``using()`` copies. Raises `TypeError` for an unknown keyword."""
+    """Django's task with the further keywords of ``@task``, which Django 6.1 and django-tasks pass on.
+
+    They are stored in one field, which ``using()`` copies. Raises `TypeError` for an unknown keyword.
+    """
 
     streamfw_options: Mapping[str, Any] = field(default_factory=dict)
 
     def __init__(self, *, streamfw_options: Mapping[str, Any] | None = None, **keywords: Any) -> None:
-        options = {name: keywords.pop(name) for name in list(keywords) if name not in _OF_DJANGO}
+        options = {name: keywords.pop(name) for name in list(keywords) if name not in _DJANGO_FIELDS}
         for option, text in task_option_mistakes(options) if options else ():
             function = getattr(keywords.get("func"), "__qualname__", "a function")
-            raise (ValueError if option in OF_TASK else TypeError)(f"@task({option}=..) of {function}: {text}")
+            raise (ValueError if option in TASK_OPTIONS else TypeError)(f"@task({option}=..) of {function}: {text}")
         object.__setattr__(self, "streamfw_options", {**(streamfw_options or {}), **options})
         super().__init__(**keywords)
 
@@ -58,21 +62,23 @@ def task_option_mistakes(options: Mapping[str, Any]) -> Iterator[tuple[str, str]
             yield option, "it belongs to a queue: give the task a queue of its own, or the option 'lock'"
         elif option in ("cron", "every"):
             yield option, "periodic tasks stand in the OPTIONS of settings.TASKS, under 'schedules'"
-        elif option not in OF_TASK:
-            yield option, no_option(option, OF_TASK, value)
+        elif option not in TASK_OPTIONS:
+            yield option, unknown_option_text(option, TASK_OPTIONS, value)
         elif option == "run_in":
-            yield from option_mistakes(declare(print, "tasks", {option: value}))
+            yield from option_mistakes(declare(print, "tasks", {option: value}))  # `print` stands in for a handler
             if value == "process" and sys.platform == "win32":
                 yield option, "Windows has no child processes for tasks: remove the option"
-        elif option not in OF_CALL and (text := key_mistake(value)):
+        elif option not in CALL_OPTIONS and (text := key_mistake(value)):
             yield option, text
-    yield from option_mistakes(declare(print, "tasks", {name: options[name] for name in OF_CALL if name in options}))
+    yield from option_mistakes(
+        declare(print, "tasks", {name: options[name] for name in CALL_OPTIONS if name in options})
+    )
 
 
-def no_option(option: object, known: Iterable[str], value: object = None) -> str:
+def unknown_option_text(option: object, known: Iterable[str], value: object = None) -> str:
     """Return the text for an unknown option, with the one that is probably meant."""
     name = str(option).lower()
     known = list(known)
-    if (ours := _ELSEWHERE.get(name, "").partition(" ")[0]) in known:
-        return f"there is no such option; here it is called {ours!r}{as_attempts(name, value)}"
+    if (our_name := _FOREIGN_OPTION_NAMES.get(name, "").partition(" ")[0]) in known:
+        return f"there is no such option; here it is called {our_name!r}{attempts_remedy(name, value)}"
     return f"there is no such option{near(name, known)}"

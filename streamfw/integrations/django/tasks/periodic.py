@@ -12,20 +12,20 @@ from django.conf import settings
 from streamfw.features.scheduling import Cron, Every, Schedule
 
 from .api import base
-from .calls import encoded
-from .options import no_option
+from .calls import encode_json
+from .options import unknown_option_text
 
 _KEYS: Final = ("task", "cron", "every", "args", "kwargs", "tz", "missed")
 _EXAMPLE: Final = "{'task': 'shop.tasks.report', 'cron': '0 3 * * *'}"
 
 
-class Periodic:
-    """The entry `key` of an alias. `name` identifies it in the project. Only `mistakes` works if there are any."""
+class PeriodicTask:
+    """The entry `key` in the ``schedules`` of an alias. If it has mistakes, only `mistakes` may be called."""
 
     def __init__(self, alias: str, key: str, entry: Any) -> None:
         self.key = key
         self._entry = entry
-        self.name = key if alias == "default" else re.sub(r"[^\w-]", "_", f"{alias}-{key}")
+        self.name = key if alias == "default" else re.sub(r"[^\w-]", "_", f"{alias}-{key}")  # unique in the project
 
     @property
     def path(self) -> str:
@@ -53,24 +53,24 @@ class Periodic:
         return Every(every.total_seconds() if isinstance(every, timedelta) else every, missed, identity=self.name)
 
     def mistakes(self) -> Iterator[tuple[str, str]]:
-        """Yield the place and the text of each mistake that shows without an import of the task."""
+        """Yield the subscript and the text of each mistake that shows without an import of the task."""
         if not isinstance(self.key, str) or not re.fullmatch(r"[\w-]{1,100}", self.key):
             yield "", "a name of up to 100 letters, digits, '_' and '-' is needed"
         elif not isinstance(self._entry, Mapping):
             yield "", f"a dict is needed, not {type(self._entry).__name__}: write {_EXAMPLE}"
-        elif found := list(self._key_mistakes()):
-            yield from found
+        elif mistakes := list(self._key_mistakes()):
+            yield from mistakes
         else:
             yield from (("", text) for text in self.schedule.mistakes())
             try:
-                encoded(base.normalize_json([self.args, self.kwargs]))
+                encode_json(base.normalize_json([self.args, self.kwargs]))
             except (TypeError, ValueError, RecursionError) as error:
                 yield "", f"its arguments are stored as JSON ({error}): give text, finite numbers, lists and dicts"
 
     def _key_mistakes(self) -> Iterator[tuple[str, str]]:
         entry = self._entry
         if unknown := [key for key in entry if key not in _KEYS]:
-            yield from ((f"[{key!r}]", no_option(key, _KEYS)) for key in unknown)
+            yield from ((f"[{key!r}]", unknown_option_text(key, _KEYS)) for key in unknown)
             return
         if not isinstance(entry.get("task"), str):
             yield "['task']", "the path of a task is needed, such as 'shop.tasks.report'"

@@ -1,4 +1,7 @@
-"""Advice on the option ``database``. Tasks never follow a router by themselves, which would strand those that wait."""
+"""Warnings about the option ``database`` of ``settings.TASKS``, which chooses where tasks are stored.
+
+Tasks never follow a database router by themselves, because that would strand those that wait in the old database.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +12,25 @@ from urllib.parse import parse_qs
 from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from streamfw.brokerkit.spelling import unwrapped
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django
 from streamfw.config.reading import read
 from streamfw.integrations.django.real_databases import same_database
 from streamfw.integrations.django.urls import address_of_database, alias_of, url_of
 
 
-def is_empty(database: str) -> bool:
+def is_empty_database(database: str) -> bool:
     """Return whether an entry of ``settings.DATABASES`` is ``{}``."""
     return bool(connections.settings[database]["ENGINE"] == "django.db.backends.dummy")
 
 
-def unchosen() -> checks.Warning | None:
-    """Return a warning for a project without the option, if its other settings suggest another database."""
-    for database, sign in _signs_of_another_database():
+def unchosen_database_warning() -> checks.Warning | None:
+    """Return a warning for a project without the option ``database``, if its other settings suggest
+    another database.
+    """
+    for database, evidence in _signs_of_another_database():
         return checks.Warning(
-            f"Tasks are stored in the database 'default', although {sign} names {database!r} for streamfw.",
+            f"Tasks are stored in the database 'default', although {evidence} names {database!r} for streamfw.",
             hint=f"Choose in settings.TASKS: 'OPTIONS': {{'database': 'default'}} keeps them there. Before you write "
             f"{database!r}, let the workers finish the tasks that wait in 'default'.",
             id="streamfw.W103",
@@ -33,9 +38,9 @@ def unchosen() -> checks.Warning | None:
     return None
 
 
-def stranded(database: str) -> checks.Warning | None:
-    """Return a warning if the tasks are in `database`, and some still wait in the default one. It queries that."""
-    if count := _left_in_default(database):
+def stranded_tasks_warning(database: str) -> checks.Warning | None:
+    """Return a warning if the tasks are in `database`, but some still wait in the default one. This runs a query."""
+    if count := _count_left_in_default(database):
         return checks.Warning(
             f"Tasks are stored in the database {database!r}, but {count} still wait in 'default'.",
             hint="Run one worker with 'database': 'default' and without 'schedules' until they have ended.",
@@ -49,7 +54,7 @@ def _signs_of_another_database() -> Iterator[tuple[str, str]]:
     named: dict[str, str] = {}
     for name, table in read()[0].brokers.items():
         with suppress(ValueError):  # the check of the brokers reports it
-            if is_django(url := unwrapped(table.get("url", ""))):
+            if is_django(url := strip_quotes(table.get("url", ""))):
                 named.setdefault(alias_of(url), f"the broker {name!r}")
     if DEFAULT_DB_ALIAS not in named:
         yield from named.items()
@@ -57,14 +62,16 @@ def _signs_of_another_database() -> Iterator[tuple[str, str]]:
         yield from ((name, "a router") for name in connections if router.allow_migrate(name, "streamfw"))
 
 
-def _left_in_default(database: str) -> int:
-    """Return how many tasks are unfinished in the default database, which the tasks have left for `database`. Return 0
-    if it has no records or cannot be read. The broker is not used, because it would create its tables."""
-    if database == DEFAULT_DB_ALIAS or is_empty(DEFAULT_DB_ALIAS):
+def _count_left_in_default(database: str) -> int:
+    """Return how many tasks are unfinished in the default database, after the tasks have moved to `database`.
+
+    Return 0 if it has no records or cannot be read. The broker is not used, because it would create its tables.
+    """
+    if database == DEFAULT_DB_ALIAS or is_empty_database(DEFAULT_DB_ALIAS):
         return 0
     connection = connections[DEFAULT_DB_ALIAS]
     with suppress(ValueError, DatabaseError):
-        if same_database(*(address_of_database(connections.settings[one]) for one in (database, DEFAULT_DB_ALIAS))):
+        if same_database(*(address_of_database(connections.settings[alias]) for alias in (database, DEFAULT_DB_ALIAS))):
             return 0
         table = "streamfw_job"
         if connection.vendor == "postgresql":

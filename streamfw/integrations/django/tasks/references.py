@@ -9,15 +9,17 @@ from importlib import import_module
 from streamfw.errors import ConfigError
 from streamfw.util.near import near
 
-from .aliases import Alias
+from .aliases import TaskAlias
 from .api import InvalidTask, Task, is_task
 from .keys import arguments_of, field_mistakes
-from .registry import UnknownTask, find
+from .registry import UnknownTask, find_task
 
 
-def named_task(path: str) -> Task:
-    """Return the task with a path from the settings. Unlike one from the queue, that path may name any module. Raises
-    `UnknownTask`, and what the module raises on import."""
+def import_task(path: str) -> Task:
+    """Import and return the task with a path from the settings.
+
+    Unlike a path from the queue, it may name any module. Raises `UnknownTask`, and what the module raises on import.
+    """
     module = path.rpartition(".")[0]
     if all(part.isidentifier() for part in module.split(".")):
         try:
@@ -25,32 +27,34 @@ def named_task(path: str) -> Task:
         except ModuleNotFoundError as error:
             if not f"{module}.".startswith(f"{error.name}."):
                 raise
-    value = _values_beside(path).get(path)
-    return value if is_task(value) else find(path)
+    value = _module_values(path).get(path)
+    return value if is_task(value) else find_task(path)
 
 
-def _values_beside(path: str) -> dict[str, object]:
+def _module_values(path: str) -> dict[str, object]:
+    """Return the global values of the imported module that a path lies in, by their paths."""
     module = path.rpartition(".")[0]
     return {f"{module}.{name}": value for name, value in getattr(sys.modules.get(module), "__dict__", {}).items()}
 
 
-def reference_mistakes(alias: Alias) -> Iterator[ConfigError]:
-    """Yield what is wrong with the tasks that a sound alias names."""
+def reference_mistakes(alias: TaskAlias) -> Iterator[ConfigError]:
+    """Yield the mistakes in the tasks that an alias names. The alias itself must have no mistakes."""
     for path in alias.task_options:
-        for where, text in _of_options(alias, path):
+        for where, text in _task_option_mistakes(alias, path):
             yield alias.mistake(f"['OPTIONS']['tasks'][{path!r}]{where}", text)
-    for one in alias.schedules:
-        where = f"['OPTIONS']['schedules'][{one.key!r}]"
-        if isinstance(task := _task_or_mistake(one.path), str):
+    for periodic in alias.schedules:
+        where = f"['OPTIONS']['schedules'][{periodic.key!r}]"
+        if isinstance(task := _task_or_mistake(periodic.path), str):
             yield alias.mistake(f"{where}['task']", task)
             continue
         try:
-            arguments_of(task.using(backend=alias.name), one.args, one.kwargs)
+            arguments_of(task.using(backend=alias.name), periodic.args, periodic.kwargs)
         except (TypeError, InvalidTask) as error:
             yield alias.mistake(where, str(error))
 
 
-def _of_options(alias: Alias, path: str) -> Iterator[tuple[str, str]]:
+def _task_option_mistakes(alias: TaskAlias, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the subscript and the text of each mistake in one entry of the option ``tasks``."""
     if isinstance(task := _task_or_mistake(path), str):
         yield "", task
     elif task.module_path != path:
@@ -60,10 +64,11 @@ def _of_options(alias: Alias, path: str) -> Iterator[tuple[str, str]]:
 
 
 def _task_or_mistake(path: str) -> Task | str:
+    """Return the task at a path, or a text that says why there is none."""
     try:
-        return named_task(path)
+        return import_task(path)
     except UnknownTask:
-        values = _values_beside(path)
+        values = _module_values(path)
         if path in values:
             return f"{path} is no task: put @task above it"
         tasks = [name for name, value in values.items() if is_task(value)]

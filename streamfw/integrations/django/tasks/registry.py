@@ -1,10 +1,12 @@
 """Finds the task for a path from the queue.
 
-Whoever can write to the queue chooses the path. So only tasks are returned, and a module is imported only if its
+Anyone who can write to the queue chooses the path. So only tasks are returned, and a module is imported only if its
 source shows that it defines the task. The path must lie in an installed application, or in a module that is imported
-already. The old module of a moved task is only read, because any script that imports a task looks the same.
-Only plain imports and assignments are followed there. A module that computes the old name in another way has to be
-imported by a ``tasks.py``.
+already.
+
+The old module of a moved task is only read, because any script that imports a task looks the same. Only plain imports
+and assignments are followed there. A module that computes the old name in another way has to be imported by a
+``tasks.py``.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ from django.apps import apps
 from streamfw.errors import MessageError
 
 from .api import Task, is_task
-from .sources import defines_task, module_of, origins, source_of
+from .sources import defines_task, find_module_spec, origins_of_name, parse_source
 
-_MOST_STEPS: Final = 100  # imports and assignments that one search follows
-_tasks: Final[dict[str, Task]] = {}
+_MAX_SEARCH_STEPS: Final = 100  # imports and assignments that one search follows
+_tasks: Final[dict[str, Task]] = {}  # by path
 
 
 class UnknownTask(MessageError):
@@ -38,32 +40,34 @@ class UnknownTask(MessageError):
         )
 
 
-def register(task: Task) -> None:
-    """Note a task. Django validates each one when it is defined."""
+def register_task(task: Task) -> None:
+    """Register a task. Django has the backend validate each one when it is defined, and that calls this."""
     _tasks[task.module_path] = task
 
 
-def forget(module: str) -> None:
+def forget_tasks_of(module: str) -> None:
     """Forget the tasks that a module has defined before its import failed."""
     for path, task in list(_tasks.items()):
         if task.func.__module__ == module:
             _tasks.pop(path, None)
 
 
-def find(path: str) -> Task:
+def find_task(path: str) -> Task:
     """Return the task that this path stands for. Raises `UnknownTask`, and what the task's module raises on import."""
-    return _loaded(path) or _searched(path)
+    return _find_loaded(path) or _search_task(path)
 
 
 @lru_cache(maxsize=1024)
-def _searched(path: str) -> Task:
-    found = _in_sources(path, set()) if apps.get_containing_app_config(path) else []
-    if len({task.module_path for task in found}) != 1:  # with several, only the old module's code could decide
+def _search_task(path: str) -> Task:
+    """Find a task by reading sources, and import its module. Raises `UnknownTask` unless exactly one is found."""
+    tasks = _find_in_sources(path, set()) if apps.get_containing_app_config(path) else []
+    if len({task.module_path for task in tasks}) != 1:  # with several, only the old module's code could decide
         raise UnknownTask(path)
-    return found[0]
+    return tasks[0]
 
 
-def _loaded(path: str) -> Task | None:
+def _find_loaded(path: str) -> Task | None:
+    """Return the task at a path if it is imported already, or else None."""
     if (task := _tasks.get(path)) is not None:
         return task
     # A moved task comes here, and a task of another backend for which only the publisher has called `using`.
@@ -76,33 +80,37 @@ def _loaded(path: str) -> Task | None:
 
 def _value_at(path: str) -> object:
     """Return what the imported modules and their classes have at a path, or None. None of their code runs."""
-    first, *names = path.split(".")
-    value: object = sys.modules.get(first)
+    prefix, *names = path.split(".")
+    value: object = sys.modules.get(prefix)
     for name in names:
-        first = f"{first}.{name}"
+        prefix = f"{prefix}.{name}"
         if not issubclass(type(value), ModuleType | type):
             return None
         inner = inspect.getattr_static(value, name, None)
         # A package may give a task the name of its module.
-        value = inner if first == path else sys.modules.get(first, inner)
+        value = inner if prefix == path else sys.modules.get(prefix, inner)
     return value.__func__ if type(value) is staticmethod else value
 
 
-def _in_sources(path: str, seen: set[str]) -> list[Task]:
+def _find_in_sources(path: str, seen: set[str]) -> list[Task]:
     """Return the tasks to which the sources lead from a path, and import the modules that define them."""
     parts = path.split(".")
-    if path in seen or len(seen) > _MOST_STEPS or "__main__" in parts or not all(map(str.isidentifier, parts)):
+    if path in seen or len(seen) > _MAX_SEARCH_STEPS or "__main__" in parts or not all(map(str.isidentifier, parts)):
         return []
     seen.add(path)
-    if len(parts) < 2 or (spec := module_of(path)) is None:
+    if len(parts) < 2 or (spec := find_module_spec(path)) is None:
         return []
-    if spec.name not in sys.modules and not defines_task(source := source_of(spec), parts[-1]):
+    if spec.name not in sys.modules and not defines_task(source := parse_source(spec), parts[-1]):
         name, dot, rest = path.removeprefix(f"{spec.name}.").partition(".")
-        return [task for origin in origins(source, spec, name) for task in _in_sources(origin + dot + rest, seen)]
+        return [
+            task
+            for origin in origins_of_name(source, spec, name)
+            for task in _find_in_sources(origin + dot + rest, seen)
+        ]
     try:
         import_module(spec.name)  # also waits while another thread imports it
     except BaseException:
-        forget(spec.name)
+        forget_tasks_of(spec.name)
         raise
-    task = _loaded(path)
+    task = _find_loaded(path)
     return [] if task is None else [task]

@@ -16,45 +16,50 @@ from .api import RESULTS, Task, TaskResult, base
 from .calls import Call
 from .registry import UnknownTask
 
-REMOVED: Final = "_streamfw_removed"
-"""The attribute of a function that stands for a removed task."""
-_STATUS: Final = {"waiting": "READY", "retrying": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
+REMOVED_MARKER: Final = "_streamfw_removed"
+"""The name of the attribute that marks a function as the placeholder of a removed task."""
+# Every other state is FAILED.
+_STATUS_BY_JOB_STATE: Final = {"waiting": "READY", "retrying": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
 
 
-def moment(seconds: float | None) -> datetime | None:
-    """Return a time as ``timezone.now()`` would."""
+def to_datetime(seconds: float | None) -> datetime | None:
+    """Convert seconds since 1970 to a time like those of ``timezone.now()``, which is aware only with ``USE_TZ``."""
     if seconds is None:
         return None
     return datetime.fromtimestamp(seconds, UTC if settings.USE_TZ else None)
 
 
-def removed(path: str) -> Task:
-    """Return a task that has only this path. A call raises `UnknownTask`."""
+def removed_task(path: str) -> Task:
+    """Return a placeholder for a task that the code no longer has. Calling it raises `UnknownTask`."""
 
     def missing(*args: object, **kwargs: object) -> NoReturn:
         raise UnknownTask(path)
 
     missing.__module__, _, missing.__name__ = path.rpartition(".")
     missing.__qualname__ = missing.__name__
-    setattr(missing, REMOVED, True)
-    return _unchecked(base.Task, {field.name: field.default for field in fields(base.Task)} | {"func": missing})
+    setattr(missing, REMOVED_MARKER, True)
+    return _create_unvalidated(
+        base.Task, {field.name: field.default for field in fields(base.Task)} | {"func": missing}
+    )
 
 
 def result_of(details: Details, call: Call, task: Task, alias: str, status: str | None = None) -> TaskResult:
     """Return the result of a call of `task`. `status` replaces that of the record."""
     job = details.job
     history = details.history
-    status = status or _STATUS.get(job.state, "FAILED")
-    errors = [base.TaskError(exception_class_path=one.error_class, traceback=one.traceback) for one in details.errors]
-    started = moment(history[0].started if history else job.started)
+    status = status or _STATUS_BY_JOB_STATE.get(job.state, "FAILED")
+    errors = [
+        base.TaskError(exception_class_path=error.error_class, traceback=error.traceback) for error in details.errors
+    ]
+    started = to_datetime(history[0].started if history else job.started)
     result = base.TaskResult(
-        task=_as_called(task, call, alias),
+        task=_with_call_options(task, call, alias),
         id=job.id,
         status=base.TaskResultStatus[status],
-        enqueued_at=moment(call.enqueued or job.created),
+        enqueued_at=to_datetime(call.enqueued or job.created),
         started_at=started,
-        last_attempted_at=moment(history[-1].started) if len(history) > 1 else started,
-        finished_at=moment(job.ended if status in ("SUCCESSFUL", "FAILED") else None),
+        last_attempted_at=to_datetime(history[-1].started) if len(history) > 1 else started,
+        finished_at=to_datetime(job.ended if status in ("SUCCESSFUL", "FAILED") else None),
         args=[],
         kwargs={},
         backend=alias,
@@ -70,16 +75,17 @@ def result_of(details: Details, call: Call, task: Task, alias: str, status: str 
     return result
 
 
-def _as_called(task: Task, call: Call, alias: str) -> Task:
+def _with_call_options(task: Task, call: Call, alias: str) -> Task:
+    """Return the task with the priority, queue, time and backend with which this call was enqueued."""
     changes = {"priority": call.priority, "queue_name": call.queue, "run_after": call.run_after, "backend": alias}
     if (task.priority, task.queue_name, task.run_after, task.backend) == tuple(changes.values()):
         return task
-    return _unchecked(type(task), {field.name: getattr(task, field.name) for field in fields(task)} | changes)
+    return _create_unvalidated(type(task), {field.name: getattr(task, field.name) for field in fields(task)} | changes)
 
 
-def _unchecked(kind: type, values: dict[str, object]) -> Task:
+def _create_unvalidated(task_class: type, values: dict[str, object]) -> Task:
     """Create a task without Django's validation, which would refuse a queue that the settings no longer have."""
-    task: Task = object.__new__(kind)
+    task: Task = object.__new__(task_class)
     for name, value in values.items():
         object.__setattr__(task, name, value)
     return task

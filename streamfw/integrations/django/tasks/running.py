@@ -1,8 +1,8 @@
-"""The handler of a queue: it runs one task in its thread, and sends Django's signals.
+"""The handler of a queue of Django's tasks: it runs one task in its thread, and sends Django's signals.
 
-Theory of operation
-    ``task_finished`` must say what the record will say, and is sent before the runtime decides. So the handler asks
-    the policy, and looks whether it was timed out or cancelled. Every error of a task uses an attempt (`ON_ERROR`).
+``task_finished`` must say what the job's record will say, but is sent before the runtime decides. So the handler itself
+queries the retry policy, and checks whether it was timed out or cancelled. `CURRENT_WORKER` has the state of the worker
+that runs it, with both. Every error of a task uses an attempt (`ON_ERROR`).
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from django.db import connections
 from django.dispatch import Signal
 from django.utils import timezone
 
-from streamfw.app.frozen import show_tasks
+from streamfw.app.frozen import publish_running_tasks
 from streamfw.brokerkit.private.django import set_return_value
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.engine.runtime.calling.second_look import Refused
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS, TaskCall
 from streamfw.errors import MessageError, StreamError
@@ -34,135 +34,149 @@ from streamfw.observe.task_counts import count_attempt
 from streamfw.outcome import ACK, Backoff, DeadLetter, ErrorRule, Outcome, Retry
 from streamfw.outcome.deciding import Ending
 from streamfw.outcome.policy import CallOptions
-from streamfw.util.waiting import run_in
+from streamfw.util.waiting import run_in_loop
 
-from .aliases import Alias
+from .aliases import TaskAlias
 from .api import RESULTS, TaskResult, base, signals
 from .calls import Call
-from .children import Children
-from .registry import find
-from .results import removed, result_of
-from .values import BadResult, arguments, storable
+from .children import ChildProcesses
+from .registry import find_task
+from .results import removed_task, result_of
+from .values import BadResult, encode_result, positional_arguments
 
 logger = logging.getLogger("streamfw")
-_LOOK: Final = 0.05  # seconds between two looks whether an async task or a child process has to stop
+_STOP_POLL_SECONDS: Final = 0.05  # between two checks whether an async task or a child process has to stop
 
 
 class TaskExited(Wrapped):
     """A task has raised something that would end the worker, such as `SystemExit`."""
 
 
-_HOPELESS: Final = (BadResult, MessageError)
+_PERMANENT_ERRORS: Final = (BadResult, MessageError)
 ON_ERROR: Final[Mapping[type[BaseException], ErrorRule]] = {
-    **dict.fromkeys(_HOPELESS, DeadLetter),
+    **dict.fromkeys(_PERMANENT_ERRORS, DeadLetter),
     StreamError: Retry,
     Exception: Retry,
 }
 
 
-def handler_of(alias: Alias, sender: type, name: str, children: Children) -> Callable[..., bytes]:
+def make_handler(alias: TaskAlias, sender: type, name: str, children: ChildProcesses) -> Callable[..., bytes]:
     """Return a handler with this name. `sender` is the class of the alias's backend."""
 
     def handler(body: bytes) -> bytes:
-        return _run(Call.of(body), alias, sender, children)
+        return _run_task(Call.of(body), alias, sender, children)
 
     handler.__name__ = name
     handler.__qualname__ = name
     return handler
 
 
-def _run(call: Call, alias: Alias, sender: type, children: Children) -> bytes:
+def _run_task(call: Call, alias: TaskAlias, sender: type, children: ChildProcesses) -> bytes:
+    """Run one attempt of a task with its signals and metrics, and return its result as JSON."""
     result = None
     details = current_details()
-    began = time.monotonic()
+    started_at = time.monotonic()
     if details is None:
         raise MessageError("the id of this message is that of another job: create a task with its enqueue()")
     try:
-        task = find(call.task)
+        task = find_task(call.task)
         if options := alias.options_of(task):
-            _choose(options)
+            _set_call_options(options)
         result = result_of(details, call, task, alias.name, "RUNNING")
-        _send(signals.task_started, sender, result)
+        _send_signal(signals.task_started, sender, result)
         in_child = options.get("run_in") == "process" and children.built is not None
-        value, stored = storable(_call(result, details, call, children if in_child else None), call)
+        value, result_json = encode_result(_call_task(result, details, call, children if in_child else None), call)
     except Refused:  # the message was lost while it waited for a child process
         raise
     except BaseException as error:
-        if SLOT.get().drained and not SLOT.get().expired and not isinstance(error, Outcome):
+        if (
+            CURRENT_WORKER.get().is_drained
+            and not CURRENT_WORKER.get().has_timed_out
+            and not isinstance(error, Outcome)
+        ):
             raise  # the worker stops, and another one repeats the task
         if result is not None:
-            count_attempt(result.task.module_path, time.monotonic() - began, failed=True)
-        if not _ending(error).comes_again:
-            _fail(result or result_of(details, call, removed(call.task), alias.name, "RUNNING"), error, sender)
+            count_attempt(result.task.module_path, time.monotonic() - started_at, failed=True)
+        if not _predict_outcome(error).comes_again:
+            _finish_as_failed(
+                result or result_of(details, call, removed_task(call.task), alias.name, "RUNNING"), error, sender
+            )
         if isinstance(error, Exception):
             raise
         raise TaskExited(f"the task has raised {error!r}") from error
-    count_attempt(result.task.module_path, time.monotonic() - began, failed=False)
+    count_attempt(result.task.module_path, time.monotonic() - started_at, failed=False)
     if not RESULTS.problem:  # only the receivers of `task_finished` read it here
         set_return_value(result, value)
     _finish(result, "SUCCESSFUL", sender)
-    return stored
+    return result_json
 
 
-def _choose(options: Mapping[str, Any]) -> None:
+def _set_call_options(options: Mapping[str, Any]) -> None:
     """Give the runtime the options of this call."""
-    slot = SLOT.get()
-    chosen = CallOptions()
+    slot = CURRENT_WORKER.get()
+    call_options = CallOptions()
     if "timeout" in options:
-        chosen["timeout"] = options["timeout"]
+        call_options["timeout"] = options["timeout"]
     if "backoff" in options:
-        chosen["backoff"] = options["backoff"] or Backoff()
+        call_options["backoff"] = options["backoff"] or Backoff()
     if "attempts" in options:
-        chosen["attempts"] = options["attempts"]
-    slot.choose(chosen)
+        call_options["attempts"] = options["attempts"]
+    slot.set_options(call_options)
 
 
-def _call(result: TaskResult, details: Details, call: Call, children: Children | None) -> object:
-    """Return the value of the task. A timeout or a cancellation replaces whatever the task has done."""
+def _call_task(result: TaskResult, details: Details, call: Call, children: ChildProcesses | None) -> object:
+    """Call the task, in a child process if `children` are given, and return its value.
+
+    A timeout or a cancellation replaces whatever the task has returned or raised.
+    """
     task = result.task
-    slot = SLOT.get()
+    slot = CURRENT_WORKER.get()
     progress = PROGRESS.get()
-    running = TaskCall(task.module_path, in_child=children is not None)
-    TASK_CALLS[slot] = running
+    task_call = TaskCall(task.module_path, in_child=children is not None)
+    TASK_CALLS[slot] = task_call
     try:
         if children is not None:
             return _wait_for_child(partial(children.call, result, details, call), slot, progress)
-        show_tasks()
+        publish_running_tasks()
         if inspect.iscoroutinefunction(task.func):
-            function = partial(task.acall, *arguments(result), **result.kwargs)
-            return async_to_sync(_stoppable)(partial(running.acall, function), slot, progress)
-        return running.call(partial(task.call, *arguments(result), **result.kwargs))
+            function = partial(task.acall, *positional_arguments(result), **result.kwargs)
+            return async_to_sync(_await_until_stopped)(partial(task_call.acall, function), slot, progress)
+        return task_call.call(partial(task.call, *positional_arguments(result), **result.kwargs))
     except Exception as error:
-        if _ending(error).outcome is not ACK:
+        if _predict_outcome(error).outcome is not ACK:
             raise
         return None
     finally:
-        slot.wait()  # the receivers of `task_finished` cannot make the task late
+        slot.stop_clock()  # the receivers of `task_finished` cannot make the task late
         del TASK_CALLS[slot]
-        if running.interrupted:  # perhaps in the middle of a driver's exchange with its server
+        if task_call.interrupted:  # perhaps in the middle of a driver's exchange with its server
             connections.close_all()
         if progress.cancelled:
             raise Cancelled("the task was cancelled")
-        if slot.expired:
+        if slot.has_timed_out:
             raise TimeoutError(f"{task.module_path} ran longer than its timeout")
 
 
-def _wait_for_child(work: Callable[[], Awaitable[object]], slot: Slot, progress: Progress) -> object:
-    answer = run_in(slot.task.get_loop(), _stoppable(work, slot, progress))
-    if isinstance(answer, BaseException):
-        raise answer
-    return answer
+def _wait_for_child(work: Callable[[], Awaitable[object]], slot: WorkerState, progress: Progress) -> object:
+    """Run `work` in the worker's event loop. Return the child's value, or raise its error."""
+    value_or_error = run_in_loop(slot.task.get_loop(), _await_until_stopped(work, slot, progress))
+    if isinstance(value_or_error, BaseException):
+        raise value_or_error
+    return value_or_error
 
 
-async def _stoppable(work: Callable[[], Awaitable[object]], slot: Slot, progress: Progress) -> object:
-    """Await the work of a task's thread. The runtime cannot cancel a thread, so its wish is looked for."""
-    running = asyncio.current_task()
-    assert running is not None
+async def _await_until_stopped(work: Callable[[], Awaitable[object]], slot: WorkerState, progress: Progress) -> object:
+    """Await the work of a task's thread, and cancel it at a timeout, a drain or a cancellation of the job.
+
+    The runtime cannot cancel a thread, so its flags are polled.
+    """
+    current_task = asyncio.current_task()
+    assert current_task is not None
 
     async def watch() -> None:
-        while not (slot.expired or slot.drained or progress.cancelled):  # noqa: ASYNC110 - another thread sets them
-            await asyncio.sleep(_LOOK)
-        running.cancel()
+        while not (slot.has_timed_out or slot.is_drained or progress.cancelled):  # noqa: ASYNC110 - another thread sets them
+            await asyncio.sleep(_STOP_POLL_SECONDS)
+        current_task.cancel()
 
     watcher = asyncio.create_task(watch())
     try:
@@ -171,13 +185,17 @@ async def _stoppable(work: Callable[[], Awaitable[object]], slot: Slot, progress
         watcher.cancel()
 
 
-def _ending(error: BaseException) -> Ending:
-    slot = SLOT.get()
+def _predict_outcome(error: BaseException) -> Ending:
+    """Return what the runtime will do with the current message after this error."""
+    slot = CURRENT_WORKER.get()
     return slot.pool.policy.ending(slot.messages[0], error, slot.options)
 
 
-def _fail(result: TaskResult, error: BaseException, sender: type) -> None:
-    """Call it inside ``except``, because Django logs the current exception."""
+def _finish_as_failed(result: TaskResult, error: BaseException, sender: type) -> None:
+    """Add an error to a result, and send ``task_finished``.
+
+    Call it inside ``except``, because Django logs the current exception.
+    """
     if isinstance(error, Wrapped):
         error = error.__cause__ or error
     result.errors.append(base.TaskError(exception_class_path=class_path(type(error)), traceback=full_traceback(error)))
@@ -185,12 +203,13 @@ def _fail(result: TaskResult, error: BaseException, sender: type) -> None:
 
 
 def _finish(result: TaskResult, status: str, sender: type) -> None:
+    """Give a result its final status, and send ``task_finished``."""
     object.__setattr__(result, "status", base.TaskResultStatus[status])
     object.__setattr__(result, "finished_at", timezone.now())
-    _send(signals.task_finished, sender, result)
+    _send_signal(signals.task_finished, sender, result)
 
 
-def _send(signal: Signal, sender: type, result: TaskResult) -> None:
+def _send_signal(signal: Signal, sender: type, result: TaskResult) -> None:
     """Send a signal. The error of a receiver is logged, and changes nothing."""
     try:
         signal.send_robust(sender, task_result=result)

@@ -1,4 +1,7 @@
-"""Reads in the source of a module what a name stands for. Nothing is imported."""
+"""Finds out from a module's source code what a name stands for, and whether it is a task. Nothing is imported.
+
+`registry.py` uses this to decide whether a path from the queue may cause an import.
+"""
 
 from __future__ import annotations
 
@@ -12,49 +15,53 @@ from typing import Final
 
 from django.apps import apps
 
-_APIS: Final = ("django.tasks", "django.tasks.base", "django_tasks", "django_tasks.base")
+_TASK_API_MODULES: Final = ("django.tasks", "django.tasks.base", "django_tasks", "django_tasks.base")
 
 
-def module_of(path: str) -> ModuleSpec | None:
+def find_module_spec(path: str) -> ModuleSpec | None:
     """Return the innermost module in a path, without its last name. The rest of the path may be classes."""
     first, *inner = path.split(".")[:-1]
     spec: ModuleSpec | None = (
         getattr(sys.modules[first], "__spec__", None) if first in sys.modules else find_spec(first)
     )
     for part in inner:
-        if spec is None or (found := _spec_in(spec.submodule_search_locations or (), f"{spec.name}.{part}")) is None:
+        if (
+            spec is None
+            or (inner_spec := _spec_in(spec.submodule_search_locations or (), f"{spec.name}.{part}")) is None
+        ):
             break
-        spec = found
+        spec = inner_spec
     return spec
 
 
-def source_of(spec: ModuleSpec) -> ast.Module:
+def parse_source(spec: ModuleSpec) -> ast.Module:
     """Return the parsed source, which is empty if the module has none. Raises `SyntaxError`."""
     source = getattr(spec.loader, "get_source", lambda name: "")(spec.name)
     return ast.parse(source or "", spec.origin or spec.name)
 
 
-def origins(module: ast.AST, spec: ModuleSpec, name: str) -> Iterator[str]:
+def origins_of_name(module: ast.AST, spec: ModuleSpec, name: str) -> Iterator[str]:
     """Yield each path from which the module takes a name, by an import or an assignment outside its functions."""
     for node in ast.iter_child_nodes(module):
         if isinstance(node, ast.Import):
-            for one in node.names:
-                if (one.asname or one.name.partition(".")[0]) == name:
-                    yield one.name if one.asname else name
+            for imported in node.names:
+                if (imported.asname or imported.name.partition(".")[0]) == name:
+                    yield imported.name if imported.asname else name
         elif isinstance(node, ast.ImportFrom):
             source = resolve_name("." * node.level + (node.module or ""), spec.parent)
-            for one in node.names:
-                if (one.asname or one.name) in (name, "*"):
-                    yield f"{source}.{one.name.replace('*', name)}"
+            for imported in node.names:
+                if (imported.asname or imported.name) in (name, "*"):
+                    yield f"{source}.{imported.name.replace('*', name)}"
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             if node.value is not None and name in map(ast.unparse, targets):
                 yield f"{spec.name}.{ast.unparse(_without_using(node.value))}"
         elif not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.expr):
-            yield from origins(node, spec, name)
+            yield from origins_of_name(node, spec, name)
 
 
 def _without_using(value: ast.expr) -> ast.expr:
+    """Return an expression without its trailing calls of ``.using(..)``."""
     while isinstance(value, ast.Call) and isinstance(value.func, ast.Attribute) and value.func.attr == "using":
         value = value.func.value
     return value
@@ -69,14 +76,14 @@ def defines_task(module: ast.Module, name: str) -> bool:
     """Return whether a function with this name gets ``task`` as a decorator, or by ``other = task(name)``."""
     spellings = set(spellings_of_task(module))
     for node in ast.walk(module):
-        makers: list[ast.expr] = []
+        candidates: list[ast.expr] = []
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == name:
-            makers = node.decorator_list
+            candidates = node.decorator_list
         elif isinstance(node, ast.Call):
-            arguments = [*node.args, *(one.value for one in node.keywords)]
-            if any(isinstance(one, ast.Name) and one.id == name for one in arguments):
-                makers = [node]
-        if any(ast.unparse(one).partition("(")[0] in spellings for one in makers):
+            arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
+            if any(isinstance(argument, ast.Name) and argument.id == name for argument in arguments):
+                candidates = [node]
+        if any(ast.unparse(candidate).partition("(")[0] in spellings for candidate in candidates):
             return True
     return False
 
@@ -85,12 +92,18 @@ def spellings_of_task(module: ast.Module) -> Iterator[str]:
     """Yield the names by which a module can reach ``task``: from Django, or by way of a module of the project."""
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
-            yield from (f"{one.asname or one.name}.task" for one in node.names if one.name in _APIS)
+            yield from (
+                f"{imported.asname or imported.name}.task"
+                for imported in node.names
+                if imported.name in _TASK_API_MODULES
+            )
         elif isinstance(node, ast.ImportFrom):
             source = node.module or ""
-            has_task = node.level > 0 or source in _APIS or apps.get_containing_app_config(source) is not None
-            for one in node.names:
-                if f"{source}.{one.name}" in _APIS:
-                    yield f"{one.asname or one.name}.task"
-                elif has_task and one.name in ("task", "*"):
-                    yield one.asname or "task"
+            has_task = (
+                node.level > 0 or source in _TASK_API_MODULES or apps.get_containing_app_config(source) is not None
+            )
+            for imported in node.names:
+                if f"{source}.{imported.name}" in _TASK_API_MODULES:
+                    yield f"{imported.asname or imported.name}.task"
+                elif has_task and imported.name in ("task", "*"):
+                    yield imported.asname or "task"

@@ -17,26 +17,29 @@ from streamfw.observe.logs import JsonFormatter, TextFormatter, shorten_record
 from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED
 
-from .aliases import Alias
-from .children import Children
+from .aliases import TaskAlias
+from .children import ChildProcesses
 from .loading import load_project
-from .placement import stranded
+from .placement import stranded_tasks_warning
 from .references import reference_mistakes
 
 logger = logging.getLogger("streamfw")
 
 
 class WorkerStart(Component):
-    """Leaves tests as they are, and web processes, in which the app only publishes."""
+    """The component that imports the project's tasks and warns of likely mistakes when a worker starts.
+
+    Its start does nothing in tests, and in web processes, in which the app only publishes.
+    """
 
     name = "Django"
 
-    def __init__(self, aliases: Sequence[Alias], children: Children) -> None:
+    def __init__(self, aliases: Sequence[TaskAlias], children: ChildProcesses) -> None:
         self._aliases = aliases
         self._children = children
 
     def check(self, use: ComponentUse) -> Iterator[str]:
-        """See `Component.check`."""
+        """Yield the mistakes in the tasks that ``settings.TASKS`` names."""
         for alias in self._aliases:
             yield from map(str, reference_mistakes(alias))
 
@@ -48,30 +51,32 @@ class WorkerStart(Component):
             connections.close_all()
 
     async def begin(self, app: RunningApp) -> None:
-        """See `Component.begin`."""
+        """Prepare logging and child processes, import the project, and log the warnings."""
         if isinstance(app, App) and app.build().subscribers and current_sandbox() is None:
-            _log_once()
+            _avoid_duplicate_logs()
             self._children.open(app.build())
             for text in await in_thread(self.load_project):
                 logger.warning("%s", text)
             await in_thread(lambda: _warn_of_stranded(self._aliases[0].database))
-            _warn_of_handlers(app)
+            _warn_of_unused_handlers(app)
             for name in ("django.tasks", "django_tasks", "django.dispatch"):  # they log the errors of tasks too
                 logging.getLogger(name).addFilter(shorten_record)
 
 
 def _warn_of_stranded(database: str) -> None:
     try:
-        if (warning := stranded(database)) is not None:
+        if (warning := stranded_tasks_warning(database)) is not None:
             logger.warning("%s %s", warning.msg, warning.hint)
     finally:
         connections.close_all()
 
 
-def _warn_of_handlers(app: App) -> None:
-    """Name the subscribers and schedules in the modules `tasks` that the app does not have."""
-    packages = tuple(f"{one.name}.tasks." for one in apps.get_app_configs() if one.label != "streamfw")
-    for handler in app._given_handlers.lacking(list(MARKED)):
+def _warn_of_unused_handlers(app: App) -> None:
+    """Warn of the subscribers and schedules in the modules `tasks` that the app does not have."""
+    packages = tuple(
+        f"{application.name}.tasks." for application in apps.get_app_configs() if application.label != "streamfw"
+    )
+    for handler in app._registered_handlers.missing_among(list(MARKED)):
         if f"{handler.__module__}.".startswith(packages):
             logger.warning(
                 "%s (%s) never runs in this process, because it is a handler of streamfw and no task of Django. For "
@@ -83,9 +88,11 @@ def _warn_of_handlers(app: App) -> None:
             )
 
 
-def _log_once() -> None:
+def _avoid_duplicate_logs() -> None:
     """Remove the console that Django's logger has by default, because its records also reach our handler."""
-    is_ours = any(isinstance(one.formatter, TextFormatter | JsonFormatter) for one in logging.getLogger().handlers)
-    if is_ours and "django" not in settings.LOGGING.get("loggers", {}):
-        of_django = logging.getLogger("django")
-        of_django.handlers = [one for one in of_django.handlers if one.name != "console"]
+    has_our_handler = any(
+        isinstance(handler.formatter, TextFormatter | JsonFormatter) for handler in logging.getLogger().handlers
+    )
+    if has_our_handler and "django" not in settings.LOGGING.get("loggers", {}):
+        django_logger = logging.getLogger("django")
+        django_logger.handlers = [handler for handler in django_logger.handlers if handler.name != "console"]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from streamfw.jobs.history import Wrapped
-from streamfw.jobs.recorder import MOST_BYTES
+from streamfw.jobs.recorder import MAX_RESULT_BYTES
 
 from .api import TaskResult, base
-from .calls import Call, encoded
+from .calls import Call, encode_json
 
 
 class BadResult(Wrapped):
@@ -17,22 +17,22 @@ class BadResult(Wrapped):
         return type(self), self.args, {"__cause__": self.__cause__}
 
 
-def arguments(result: TaskResult) -> list[object]:
+def positional_arguments(result: TaskResult) -> list[object]:
     """Return the positional arguments of a task's function."""
     context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
     return [*context, *result.args]
 
 
-def storable(value: object, call: Call) -> tuple[object, bytes]:
+def encode_result(value: object, call: Call) -> tuple[object, bytes]:
     """Return a result as Django normalises it, and its JSON. Raises `BadResult`."""
     try:
-        normal = base.normalize_json(value)
-        stored = encoded(normal)
-        if len(stored) > MOST_BYTES:
-            raise ValueError(f"the result has {len(stored)} bytes, and at most {MOST_BYTES} are stored")
+        normalized = base.normalize_json(value)
+        stored = encode_json(normalized)
+        if len(stored) > MAX_RESULT_BYTES:
+            raise ValueError(f"the result has {len(stored)} bytes, and at most {MAX_RESULT_BYTES} are stored")
     except (TypeError, ValueError, RecursionError) as error:
         raise BadResult(
             f"the result of {call.task} cannot be stored as JSON ({error}): return text, finite numbers, lists and "
             "dicts, or where the result is kept"
         ) from error
-    return normal, stored
+    return normalized, stored

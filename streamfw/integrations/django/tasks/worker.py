@@ -1,4 +1,4 @@
-"""The app that runs tasks."""
+"""Builds the app that runs Django's tasks, with one subscriber for each queue and for each schedule."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.utils.module_loading import import_string
 from streamfw.app import App
 from streamfw.app.stuck import TASK_HANDLERS
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.naming import store_named
+from streamfw.brokerkit.store.naming import resolve_store_name
 from streamfw.codec import JsonCodec
 from streamfw.component import Component
 from streamfw.config.reading import read
@@ -27,17 +27,18 @@ from streamfw.jobs import Jobs
 from streamfw.message import Message
 from streamfw.vocabulary.router import Router
 
-from .aliases import Alias, sound_aliases
+from .aliases import TaskAlias, validated_aliases
 from .api import exceptions
-from .children import Children
+from .children import ChildProcesses
 from .database import TaskJobs, broker_of_tasks, is_database_of_tasks
-from .periodic import Periodic
-from .references import named_task
-from .running import ON_ERROR, handler_of
+from .periodic import PeriodicTask
+from .references import import_task
+from .running import ON_ERROR, make_handler
 from .starting import WorkerStart
 
 GROUP: Final = "tasks"
-_LOCKS: Final = NamedLimit(1, by="key", shared=True, name=TASK_LOCKS)
+# Implements the option ``lock``: one task at a time for each key.
+_TASK_LOCK_LIMIT: Final = NamedLimit(1, by="key", shared=True, name=TASK_LOCKS)
 
 
 def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
@@ -49,48 +50,54 @@ def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
     If you pass a `Jobs` among the components, its records are kept with those of the tasks. The longest `keep` then
     applies to all of them, and that `Jobs` cannot have ``group=``.
     """
-    aliases = sound_aliases()
+    aliases = validated_aliases()
     brokers = dict(options.pop("brokers", None) or {})
-    given = brokers | ({"default": options["broker"]} if options.get("broker") else {})
+    code_brokers = brokers | ({"default": options["broker"]} if options.get("broker") else {})
     configured, _ = read(options.get("config"))
-    home, url = broker_of_tasks(configured, given)
-    if home not in given:
-        brokers[home] = url
-    components = _with_records(options.pop("components", ()), aliases, home, options.get("store") or configured.store)
-    children = Children()
+    task_broker, url = broker_of_tasks(configured, code_brokers)
+    if task_broker not in code_brokers:
+        brokers[task_broker] = url
+    components = _with_task_jobs(
+        options.pop("components", ()), aliases, task_broker, options.get("store") or configured.store
+    )
+    children = ChildProcesses()
     components.insert(0, WorkerStart(aliases, children))
-    made = _TasksApp(_queues(aliases, home, children), *handlers, brokers=brokers, components=components, **options)
-    made.home = home
-    made.aliases = aliases
-    return made
+    tasks_app = _TasksApp(
+        _build_router(aliases, task_broker, children), *handlers, brokers=brokers, components=components, **options
+    )
+    tasks_app.task_broker = task_broker
+    tasks_app.aliases = aliases
+    return tasks_app
 
 
-def _queues(aliases: Sequence[Alias], broker: str, children: Children) -> Router:
+def _build_router(aliases: Sequence[TaskAlias], broker: str, children: ChildProcesses) -> Router:
     router = Router(broker=broker, group=GROUP, codec=JsonCodec())
     for alias in aliases:
         sender = import_string(settings.TASKS[alias.name]["BACKEND"])
         for queue in alias.queues:
-            handler = handler_of(alias, sender, alias.handler_of(queue), children)
+            handler = make_handler(alias, sender, alias.handler_name(queue), children)
             TASK_HANDLERS.add(handler)
             options = alias.subscriber_options
-            router.subscriber(alias.name_of(queue), on_error=ON_ERROR, limit=_LOCKS, **options)(handler)
+            router.subscriber(alias.message_name(queue), on_error=ON_ERROR, limit=_TASK_LOCK_LIMIT, **options)(handler)
         for periodic in alias.schedules:
-            router.subscriber(_schedule_of(alias, periodic))(_enqueuer_of(alias, periodic))
+            router.subscriber(_schedule_of(alias, periodic))(_make_enqueue_handler(alias, periodic))
     return router
 
 
-def _schedule_of(alias: Alias, periodic: Periodic) -> Schedule:
+def _schedule_of(alias: TaskAlias, periodic: PeriodicTask) -> Schedule:
     schedule = periodic.schedule
-    schedule.task_queue = lambda: alias.name_of(named_task(periodic.path).queue_name)
+    schedule.task_queue = lambda: alias.message_name(import_task(periodic.path).queue_name)
     return schedule
 
 
-def _enqueuer_of(alias: Alias, periodic: Periodic) -> Callable[[Message], str]:
-    """Return the handler of a schedule. The id of a task follows from that of its firing, so a firing that is delivered
-    again finds its task."""
+def _make_enqueue_handler(alias: TaskAlias, periodic: PeriodicTask) -> Callable[[Message], str]:
+    """Return the handler of a schedule, which enqueues its task.
+
+    The id of a task follows from that of its firing, so a firing that is delivered again finds its task.
+    """
 
     def enqueue(firing: Message) -> str:
-        task = named_task(periodic.path).using(backend=alias.name)
+        task = import_task(periodic.path).using(backend=alias.name)
         backend = task.get_backend()
         id = str(uuid.uuid5(uuid.NAMESPACE_URL, firing.message_id))
         try:
@@ -107,38 +114,45 @@ def _enqueuer_of(alias: Alias, periodic: Periodic) -> Callable[[Message], str]:
     return enqueue
 
 
-def _with_records(
-    components: Sequence[Component], aliases: Sequence[Alias], home: str, store: str | None
+def _with_task_jobs(
+    components: Sequence[Component], aliases: Sequence[TaskAlias], task_broker: str, store: str | None
 ) -> list[Component]:
-    own = [one for one in components if isinstance(one, Jobs)]
-    if any(jobs.group is not None or store_named(jobs.store, store) != home for jobs in own):
+    """Return the components with a `TaskJobs` in place of the project's own `Jobs`, which it serves too."""
+    own_jobs = [component for component in components if isinstance(component, Jobs)]
+    if any(jobs.group is not None or resolve_store_name(jobs.store, store) != task_broker for jobs in own_jobs):
         raise BuildError(
-            "Jobs", f"it shares the records of the tasks: give it store={home!r} and no group=, or an App of its own"
+            "Jobs",
+            f"it shares the records of the tasks: give it store={task_broker!r} and no group=, or an App of its own",
         )
     return [
-        TaskJobs(aliases, home, own),
-        *(one for one in components if not isinstance(one, Jobs)),
+        TaskJobs(aliases, task_broker, own_jobs),
+        *(component for component in components if not isinstance(component, Jobs)),
     ]
 
 
 class _TasksApp(App):
-    """`home`: the name of the broker for tasks."""
+    """The app that `app` returns."""
 
-    home = "default"
-    aliases: Sequence[Alias] = ()
+    task_broker = "default"  # the name of the broker for tasks
+    aliases: Sequence[TaskAlias] = ()
 
     def _build_with(self, settings: Settings, errors: list[ConfigError], brokers: Mapping[str, str | Broker]) -> Built:
         """Let a process with a queue of an alias fire its schedules. If every process has ``only``, none would."""
         if settings.only:
-            served = [one for one in self.aliases if set(map(one.handler_of, one.queues)) & set(settings.only)]
+            served = [
+                alias for alias in self.aliases if set(map(alias.handler_name, alias.queues)) & set(settings.only)
+            ]
             names = [periodic.name for alias in served for periodic in alias.schedules]
             enabled = [name for name in names if name not in settings.subscribers or settings.subscribers[name].enabled]
             settings = msgspec.structs.replace(settings, only=[*settings.only, *enabled])
         return super()._build_with(settings, errors, brokers)
 
     def use(self, broker: str | Broker, name: str = "default", *, origin: str = "the code") -> None:
-        """See `App.use`. Raises `ConfigError` for the broker of the tasks, because ``enqueue`` would not follow."""
-        if name == self.home and not is_database_of_tasks(broker):
+        """Replace a broker, as `App.use` does.
+
+        Raises `ConfigError` for the broker of the tasks, because ``enqueue`` would not follow.
+        """
+        if name == self.task_broker and not is_database_of_tasks(broker):
             raise ConfigError(
                 f"brokers.{name}",
                 f"{origin} cannot replace it, because tasks live in a database of Django: change "

@@ -11,7 +11,7 @@ from streamfw.brokerkit.leases.claims import Claims
 from streamfw.brokerkit.leases.due import DueRow
 from streamfw.brokerkit.leases.rows import LeasedDelivery
 from streamfw.brokerkit.leases.source import TableSource
-from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, ending
+from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, update_for_outcome
 from streamfw.contracts.subscription import NoPump
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import ACK
@@ -70,7 +70,7 @@ class Table:
             raise fault
         await asyncio.sleep(fault)
 
-    def failure(self, error):
+    def classify_error(self, error):
         return str(error) if str(error) in ("cut", "locked", "refused", "slow") else None
 
     def _ours(self, rows):
@@ -115,11 +115,11 @@ class Table:
             self.rows[number].until = now() + TERM
         return renewed
 
-    async def ours(self, rows):
+    async def find_owned(self, rows):
         await self._send("ours")
         return self._ours(rows)
 
-    async def mark(self, row, recovered):
+    async def store_recovered(self, row, recovered):
         await self._send("mark")
         self.rows[row.id].recovered = recovered
 
@@ -128,23 +128,23 @@ class Table:
         for row in rows:
             self.rows[row.id].attempts = row.attempt
 
-    async def end_late(self, versions):
+    async def remove_late_successes(self, versions):
         await self._send("end_late")
         found = versions.keys() & self.rows.keys()
         locked = {number for number in found if self.rows[number].obstacle}
         return len([self.rows.pop(number) for number in found - locked]), locked
 
-    async def finish(self, rows):
-        return len(await self.write([ending(row, ACK, True) for row in rows]))
+    async def acknowledge(self, rows):
+        return len(await self.write([update_for_outcome(row, ACK, True) for row in rows]))
 
-    async def write(self, endings, timeout=None):
+    async def write(self, updates, timeout=None):
         await self._send("write")
-        ours = self._ours([one.row for one in endings])
+        ours = self._ours([one.row for one in updates])
         for row in ours.values():
             if row.obstacle:
                 await asyncio.sleep(0 if row.obstacle == "refused" else 1)
                 raise BrokerUnavailable(row.obstacle)
-        for delivery, kind, after, outcome in [one for one in endings if one.row.id in ours]:
+        for delivery, kind, after, outcome in [one for one in updates if one.row.id in ours]:
             row = ours[delivery.id]
             row.token = 0
             row.until = now() + after if after else 0
@@ -156,23 +156,23 @@ class Table:
         await self._suffer(self.after["write"])
         return ours
 
-    async def existing(self, rows):
+    async def find_existing(self, rows):
         return {row.id for row in rows} & self.rows.keys()
 
-    async def unlocked(self, rows):
-        return await self.not_locked(await self.existing(rows))
+    async def find_unlocked(self, rows):
+        return await self.filter_unlocked(await self.find_existing(rows))
 
-    async def not_locked(self, numbers):
+    async def filter_unlocked(self, numbers):
         return [number for number in numbers if self.rows[number].obstacle != "locked"]
 
-    async def due_rows(self, passed):
-        due = {number: row for number, row in self.rows.items() if row.until < now() and row.key not in passed}
+    async def due_rows(self, skipped_keys):
+        due = {number: row for number, row in self.rows.items() if row.until < now() and row.key not in skipped_keys}
         return [DueRow(number, row.key if self.is_ordered else None, row.attempts) for number, row in due.items()]
 
-    async def sizes(self, rows):
+    async def read_body_sizes(self, rows):
         return {number: row.size for number, row in self._ours(rows).items()}
 
-    async def bodies(self, rows):
+    async def read_bodies(self, rows):
         await self._send("bodies")
         return {number: bytes(row.size) for number, row in self._ours(rows).items()}
 
@@ -231,23 +231,23 @@ class Pump(NoPump):
 
 
 class TableClaims(Claims):
-    async def _take(self, want, inline, claim):
-        return await self._table.claim(want, inline, claim, self.spared()), False
+    async def _claim_rows(self, limit, max_inline_bytes, claim):
+        return await self._table.claim(limit, max_inline_bytes, claim, self.rows_to_skip()), False
 
 
 class Source(TableSource):
     def __init__(self, rows, subscription):
-        self._holds_lanes = self._stores_pauses = subscription.ordered_by is not None
-        self.table = self._due = Table(rows, self._holds_lanes)
+        self._rows_lock_their_key = self._stores_delays = subscription.ordered_by is not None
+        self.table = self._due_reader = Table(rows, self._rows_lock_their_key)
         self.home = Mock(closed=False)
         self.freed = []
         super().__init__(self.home, subscription, self.table, TERM, POLL)
-        self._claimer = TableClaims(self.table, self.out, self._outcomes, subscription, TERM, MAX_BODY)
+        self._claimer = TableClaims(self.table, self.in_flight, self._outcomes, subscription, TERM, MAX_BODY)
 
-    def _free(self, priority, row_id):
+    def _on_row_free(self, priority, row_id):
         self.freed.append(row_id)
 
-    async def _next_due(self):
+    async def _seconds_until_due(self):
         pauses = [row.until - now() for row in self.table.rows.values() if not row.token and row.until > now()]
         return min(pauses, default=None)
 
@@ -270,7 +270,7 @@ async def opened(rows, **options):
     if isinstance(rows, str):
         rows = [Stored(None if key == "-" else key) for key in rows]
     source = Source(rows, Subscription("q", **{"workers": 10, "dead_letter": "q.dead", "pump": Pump(), **options}))
-    await source.begin()
+    await source.start()
     return source, source.table, source.pump
 
 

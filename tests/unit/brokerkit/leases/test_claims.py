@@ -7,9 +7,9 @@ import pytest
 
 from streamfw.broker import Health, Waiting
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.source import CLOSING
-from streamfw.brokerkit.leases.unanswered import Unanswered
-from streamfw.brokerkit.suspects import ALONE, PATIENCE, SURVIVED
+from streamfw.brokerkit.leases.source import CLOSE_TIMEOUT_SECONDS
+from streamfw.brokerkit.leases.unanswered import InDoubtClaims
+from streamfw.brokerkit.suspects import ALONE, ISOLATION_SECONDS, SURVIVED
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import RELEASE, DeadLetter, Drop
 from tests.virtual_time import about, in_virtual_time, moment, now, started
@@ -94,7 +94,7 @@ async def test_the_rows_of_a_claim_without_an_answer_are_given_back(then, caplog
     assert set(table.column("attempts").values()) == {1 if then == "claims" else 0}
     assert len(table.sent["unseen"]) == 1
     assert "its 2 messages are given back" in caplog.text
-    source.home.available.assert_called_with("q")
+    source.home.notify_available.assert_called_with("q")
 
 
 @pytest.mark.parametrize(
@@ -116,8 +116,8 @@ async def test_the_looks_for_such_rows_go_on_until_shortly_before_their_lease_en
         looks.append(now() - began)
         return answer()
 
-    unanswered = Unanswered(give_back, TERM, Mock())
-    unanswered.note(Claim(1, began + TERM))
+    unanswered = InDoubtClaims(give_back, TERM, Mock())
+    unanswered.record(Claim(1, began + TERM))
     await unanswered.tasks.wait()
     assert looks == about(times)
 
@@ -165,10 +165,10 @@ async def test_the_others_go_on_after_a_suspect(event):
     if event == "is retried":
         pump.retry(suspect, 5)
     elif event == "commits":
-        source.settled([suspect.id])
+        source.record_committed([suspect.id])
     elif event == "closes":
         await source.close()
-    await asyncio.sleep({"survives": PATIENCE + 1, "is retried": 0.2}.get(event, 0))
+    await asyncio.sleep({"survives": ISOLATION_SECONDS + 1, "is retried": 0.2}.get(event, 0))
     assert pump.solo.owner is None
     assert table.rows[1].recovered == 2 + (SURVIVED if event == "survives" else ALONE)
     if event != "closes":
@@ -276,7 +276,7 @@ async def test_a_busy_source_leaves_new_rows_to_others_but_helps_with_a_backlog(
     source.candidate = Mock(has_others=has_others)
     pump.has_idle_worker = False
     assert [ids(await source.take(1)) for _ in range(3)] == [[1], [2], []]
-    source.candidate.watch.assert_called_with(source)
+    source.candidate.start_sampling.assert_called_with(source)
     table.rows[3] = Stored()
     source.wake()
     fetching = await started(source.take())
@@ -305,7 +305,7 @@ async def test_a_source_tells_its_candidate_since_when_it_is_occupied(event):
     elif event == "wake":
         source.wake()
     assert source.occupied() == about(claimed_at)
-    assert source.has_room() is (event == "wake")
+    assert source.has_capacity() is (event == "wake")
 
 
 @in_virtual_time
@@ -313,13 +313,13 @@ async def test_closing_gives_back_all_rows_but_those_of_a_transaction():
     source, table, pump = await opened("abc", ordered_by="key")
     rows = await source.take()
     pump.retry(rows[0], 5)
-    source.out.held.add(2)
+    source.out.locked_ids.add(2)
     for _ in range(2):
         await source.close()
     assert table.leased() == [2]
     assert table.rows[1].until == about(now() + 5)
-    source.home.forget.assert_called_once_with(source)
-    source.home.available.assert_called_with("q")
+    source.home.forget_source.assert_called_once_with(source)
+    source.home.notify_available.assert_called_with("q")
     assert source.health() == Health(False, "closed")
 
 
@@ -348,6 +348,6 @@ async def test_closing_outlasts_a_silent_server_and_renews_no_more(caplog):
     source._disconnect = asyncio.Event().wait
     began = now()
     await source.close()
-    assert now() - began == about(2 * CLOSING)
+    assert now() - began == about(2 * CLOSE_TIMEOUT_SECONDS)
     assert caplog.text.count("no answer within 4 s") == 2
     assert table.sent["renew"] == []

@@ -58,7 +58,7 @@ async def test_a_row_that_ends_during_a_renewal_is_not_lost(statement, by_transa
     rows = await source.take()
     await asyncio.sleep(TERM / 10 + 0.5)
     if by_transaction:
-        source.out.held.add(1)
+        source.out.locked_ids.add(1)
         del table.rows[1]
     else:
         table.rows[1].obstacle = None
@@ -71,10 +71,10 @@ async def test_a_row_that_ends_during_a_renewal_is_not_lost(statement, by_transa
 async def test_claims_pass_over_the_key_of_a_transaction_only_when_its_lease_has_ended():
     source, _, _ = await opened("ab", transactional=True, ordered_by="key")
     await source.take()
-    source.out.held.add(1)
+    source.out.locked_ids.add(1)
     for spared in ({}, {1: "a"}):
         await asyncio.sleep(0.6 * TERM)
-        assert source._claimer.spared() == spared
+        assert source._claimer.rows_to_skip() == spared
 
 
 @in_virtual_time
@@ -83,7 +83,7 @@ async def test_a_locked_row_stays_until_its_lease_ends_and_that_of_a_transaction
     pump.running = rows = await source.take()
     table.rows[1].token = ANOTHER
     table.rows[2].obstacle = table.rows[3].obstacle = "locked"
-    source.out.held.add(3)
+    source.out.locked_ids.add(3)
     await asyncio.sleep(0.11 * TERM)
     assert lost(rows) == [1]
     await asyncio.sleep(0.83 * TERM)
@@ -148,7 +148,7 @@ async def test_after_any_sign_of_a_long_outage_claims_wait_for_the_renewals_of_o
         table.before["claim"] = [seconds]
         await source.take(1, within=TERM)
     else:
-        source.waited(now() - seconds, answered=sign == "slow poll")
+        source.record_shared_request(now() - seconds, got_reply=sign == "slow poll")
     for wait in (grace, 0):
         began = now()
         assert await source.take(1, within=TERM)
@@ -159,7 +159,7 @@ async def test_after_any_sign_of_a_long_outage_claims_wait_for_the_renewals_of_o
 @in_virtual_time
 async def test_the_grace_after_a_failed_poll_begins_when_the_server_answers():
     source, table, _ = await opened("-")
-    source.waited(now(), answered=False)
+    source.record_shared_request(now(), got_reply=False)
     table.before["renew"] = [TERM]
     began = now()
     assert await source.take(within=2 * TERM)
@@ -168,7 +168,7 @@ async def test_the_grace_after_a_failed_poll_begins_when_the_server_answers():
 
 @in_virtual_time
 async def test_after_a_blocked_event_loop_only_rows_that_do_not_run_are_claimed_again(caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.leases.lost_rows._AT_ONCE", 1)
+    monkeypatch.setattr("streamfw.brokerkit.leases.lost_rows._MAX_ROWS_PER_STATEMENT", 1)
     source, _, pump = await opened("----")
     rows = await source.take()
     pump.running = rows[:2]
@@ -208,7 +208,7 @@ async def test_a_reconnection_loses_the_rows_without_their_token_even_after_an_e
     source, table, _ = await opened("----")
     rows = await source.take()
     await source.take()
-    source.out.held.add(3)
+    source.out.locked_ids.add(3)
     table.after["write"] = [TERM]
     await started(source.end(rows[3:]))
     del table.rows[2], table.rows[3]

@@ -44,7 +44,7 @@ async def test_a_slow_group_is_halved_until_its_slow_row_is_alone(caplog):
     table.rows[1].obstacle = "slow"
     with pytest.raises(BrokerUnavailable):
         await source.end(rows)
-    source._outcomes.divides = True
+    source._outcomes.splits_slow_groups = True
     for left in ([1, 2, 3, 4], [1, 2, 3, 4], [1, 2]):
         assert "waits too long" not in caplog.text
         began = now()
@@ -123,7 +123,7 @@ async def test_others_are_woken_for_rows_that_this_source_leaves(outcome, is_sto
     await source.end([first], outcome)
     await source.end([second])
     wakes = outcome is RELEASE or (is_stopped and outcome is not ACK)
-    assert source.home.available.mock_calls == [call("q")] * wakes
+    assert source.home.notify_available.mock_calls == [call("q")] * wakes
 
 
 @pytest.mark.parametrize("pauses", [(0, 0), (5, 3), (3, 5)])
@@ -155,7 +155,7 @@ async def test_attempts_that_are_noted_during_a_write_are_stored_by_the_next(cap
 
 @in_virtual_time
 async def test_each_pause_beyond_the_lease_goes_to_the_table_and_the_others_when_room_is_needed(monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.leases.put_back._AT_ONCE", 1)
+    monkeypatch.setattr("streamfw.brokerkit.leases.put_back._MAX_ROWS_PER_STATEMENT", 1)
     source, table, pump = await opened("abcd", ordered_by="key")
     rows = await source.take()
     await started(source.take(within=100))
@@ -165,7 +165,7 @@ async def test_each_pause_beyond_the_lease_goes_to_the_table_and_the_others_when
         await moment()
         assert table.leased() == leased
     pump.retry(rows[3], 0)
-    source._crowded()
+    source._on_buffer_full()
     await moment()
     assert [row.until - now() for row in table.rows.values()] == about([5, 90, 80, 1])
     assert [row.lane for row in rows] == ["a", "b", None, "d"]

@@ -211,9 +211,9 @@ def test_what_is_no_source_is_not_heeded(tmp_path: Path) -> None:
 def test_the_places_to_watch(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     config = tmp_path / "streamfw.toml"
-    assert Source([tmp_path], config).places == [(tmp_path, True)]
-    assert Source([tmp_path / "a"], config).places == [(tmp_path / "a", True), (tmp_path, False)]
-    assert Source([tmp_path], tmp_path / "absent" / "streamfw.toml").places == [(tmp_path, True)]
+    assert Source([tmp_path], config).watched_directories == [(tmp_path, True)]
+    assert Source([tmp_path / "a"], config).watched_directories == [(tmp_path / "a", True), (tmp_path, False)]
+    assert Source([tmp_path], tmp_path / "absent" / "streamfw.toml").watched_directories == [(tmp_path, True)]
 
 
 def test_a_directory_to_watch_without_reload(start: Start, tmp_path: Path) -> None:

@@ -280,10 +280,10 @@ time.sleep(600)
 async def test_a_worker_that_does_not_drain_is_killed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker, "_BEYOND", 0.2)
-    deaf = await worker.Worker.start([sys.executable, "-c", _DEAF])
+    monkeypatch.setattr(worker, "_KILL_MARGIN_SECONDS", 0.2)
+    deaf = await worker.WorkerProcess.start([sys.executable, "-c", _DEAF])
     try:
-        assert await deaf.running()
+        assert await deaf.wait_until_running()
         deaf.drain()
         assert await deaf.ended == -signal.SIGKILL
     finally:
@@ -297,7 +297,7 @@ def test_no_process_can_be_started(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_the_pause_grows() -> None:
-    pauses = [fleet._PAUSE.pause(crashes) for crashes in range(1, 12)]
+    pauses = [fleet._RESTART_BACKOFF.pause(crashes) for crashes in range(1, 12)]
     bounds = [Backoff(first=0.5, factor=2.0, max=30.0, jitter=False).pause(crashes) for crashes in range(1, 12)]
     assert all(bound / 2 <= pause <= bound for pause, bound in zip(pauses, bounds, strict=True))
     assert bounds[0] == 0.5

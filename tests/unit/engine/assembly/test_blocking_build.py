@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from streamfw import App, MessageBatch, Publisher, Router, State, SyncPublisher, UnitConnection, subscriber
-from streamfw.util.functions import is_async, place_of
+from streamfw.util.functions import is_async, run_location_of
 from tests.unit import blocking_handlers
 
 
@@ -199,12 +199,12 @@ def test_where_handlers_run() -> None:
     class Callable_:
         async def __call__(self, order: Order) -> None: ...
 
-    assert (place_of(blocks, None), place_of(blocks, "thread"), place_of(blocks, "process")) == (
+    assert (run_location_of(blocks, None), run_location_of(blocks, "thread"), run_location_of(blocks, "process")) == (
         "thread",
         "thread",
         "process",
     )
-    assert place_of(asynchronous, None) == "loop"
+    assert run_location_of(asynchronous, None) == "loop"
     assert is_async(Callable_())
     assert not is_async(MessageBatch)
 

@@ -11,8 +11,8 @@ import pytest
 
 from streamfw import App, Backoff, Batch, Broadcast, DeadLetter, Drop, Header, Message, Retry, Router, every
 from streamfw.inbox import Inbox
-from streamfw.message import DUE, SEND, STAMP, Headers, Outgoing
-from streamfw.observe.error_groups import by_error
+from streamfw.message import DUE, SEND_HEADER, STAMP_HEADER, Headers, Outgoing
+from streamfw.observe.error_groups import group_by_error
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_nats import NatsConsumer
@@ -291,7 +291,7 @@ async def test_failed_refunds_are_grouped_apart():
         for order in range(5):
             await tb.publish("orders", order)
         await tb.settle()
-        groups = by_error(await letters_of(app))
+        groups = group_by_error(await letters_of(app))
     assert [(group.kind, len(group.letters)) for group in groups] == [("ValueError", 3), ("on_dead_letter failed", 2)]
     assert "account … is closed" in groups[1].error
 
@@ -314,7 +314,7 @@ async def test_which_marks_keep_an_expired_copy_from_its_refund(inbox, expected,
 
     def sent(order, label, **headers):
         if order == 1 and inbox is None:
-            headers |= {STAMP: "stamp", SEND: label}
+            headers |= {STAMP_HEADER: "stamp", SEND_HEADER: label}
         return Outgoing(name="orders", body=b"%d" % order, message_id=str(order), headers=Headers(headers))
 
     async def are_listed():

@@ -11,7 +11,7 @@ from streamfw import App, Outgoing, Publisher, SyncPublisher, subscriber
 from streamfw.errors import Rejected, Unavailable, Unroutable
 from streamfw.integrations.sync import SyncApp
 from streamfw.outbox import Outbox
-from streamfw.util.seldom import Seldom
+from streamfw.util.seldom import LogThrottle
 from tests.helpers import eventually, pumps_of
 
 PAYLOADS = [1, object(), object()]
@@ -107,5 +107,5 @@ async def test_a_reply_that_no_queue_takes(address, is_logged, caplog):
 
 
 def test_many_names_get_few_lines():
-    seldom = Seldom()
-    assert sum(seldom.note(number) is not None for number in range(1000)) == 101
+    seldom = LogThrottle()
+    assert sum(seldom.record(number) is not None for number in range(1000)) == 101

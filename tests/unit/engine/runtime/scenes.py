@@ -8,8 +8,8 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 from streamfw import Backoff, Batch
-from streamfw.engine.runtime.calling.transaction import InTransaction
-from streamfw.engine.runtime.state.plan import Sharing
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
+from streamfw.engine.runtime.state.plan import CommitSharing
 from streamfw.outcome import SETTLED
 from streamfw.outcome.asking import messages_of
 from streamfw.outcome.policy import Policy
@@ -98,7 +98,9 @@ async def playing(names="", script=None, fields=None, shared=None, attempts=None
     scene = Scene(names, script or {}, fields or {})
     if shared:
         size, within = shared
-        sharing = Sharing(within, lambda call: InTransaction(call, scene.transaction, SETTLED, shared=True).call)
+        sharing = CommitSharing(
+            within, lambda call: TransactionLayer(call, scene.transaction, SETTLED, shared=True).call
+        )
         options.update(batch=Batch(size, wait=0), sharing=sharing, in_transaction=True)
     backoff = Backoff(first=4, factor=1, jitter=False)
     policy = Policy(attempts, backoff, told=lambda message, error, *rest: scene.errors.append(error))

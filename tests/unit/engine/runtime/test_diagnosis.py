@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, Backoff, Limit, subscriber
 from streamfw.contracts.administration import QueueStatus, RetryingMessage
-from streamfw.observe.diagnosis import Diagnosis, gravest, of_queue
+from streamfw.observe.diagnosis import Diagnosis, diagnose_queue, most_severe
 from tests.helpers import eventually, pumps_of
 from tests.unit.rig import FakeSource, Order, away, pumping
 
@@ -102,18 +102,18 @@ async def test_a_broker_that_is_away():
 
 def test_the_facts_of_a_broker_give_the_same_states():
     def state(retries=(), **facts):
-        return of_queue(QueueStatus(name="jobs", group="shop", **facts), retries).state
+        return diagnose_queue(QueueStatus(name="jobs", group="shop", **facts), retries).state
 
     retry = RetryingMessage(name="jobs", body=b"", key="tea", attempt=5, holds_key=True)
     assert [state(consumers=1), state(in_work=1), state([retry], waiting=1)] == ["idle", "working", "held"]
     assert [state(unread=57), state(waiting=1, in_work=0, unread=57)] == ["unknown", "unknown"]
     assert [state(paused=True), state(waiting=1, consumers=0)] == ["paused", "stopped"]
-    assert gravest([Diagnosis("idle", ""), Diagnosis("held", ""), Diagnosis("busy", "")]).state == "held"
+    assert most_severe([Diagnosis("idle", ""), Diagnosis("held", ""), Diagnosis("busy", "")]).state == "held"
 
 
 async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch):
-    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 0.01)
-    monkeypatch.setattr("streamfw.util.pace.LONGEST", 0.01)
+    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.util.pace.MAX_COOLDOWN_SECONDS", 0.01)
 
     @subscriber("jobs", ordered_by="key", backoff=NEVER)
     async def fails(number: int):
@@ -135,7 +135,7 @@ async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch
 
 @pytest.mark.parametrize("fails", ["before the list is read", "while the list is under way"])
 async def test_a_retry_that_is_newer_than_the_brokers_list_is_still_named(tmp_path, monkeypatch, fails):
-    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 3600.0)  # a second list would hide the fault
+    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 3600.0)  # a second list would hide the fault
     may_settle, was_read, may_answer = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     @subscriber("jobs", backoff=NEVER)

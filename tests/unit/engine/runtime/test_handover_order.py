@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw import App, Batch, Retry, subscriber
-from streamfw.engine.runtime.holding.handover import BLOCKED, Handover
+from streamfw.engine.runtime.holding.handover import BLOCK_THRESHOLD, Handover
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 
@@ -23,7 +23,7 @@ async def test_a_retry_that_falls_due_in_a_handover_is_not_overtaken():
             raise Retry(after=3600)
         if job == "b":  # "a2" is ready behind this one
             ((_, waiting, _),) = pump.lanes._timers.values()
-            pump.lanes.now(waiting)
+            pump.lanes.end_delay(waiting)
             await asyncio.sleep(0)
 
     async with App(handle, broker="memory://").running() as app:
@@ -88,8 +88,8 @@ async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
         await app.publish("jobs", "a1", key="a")
         await eventually(lambda: steps)
         if why == "blocked loop":
-            pump.handover.vouched(0)
-            pump.handover.ticked(next_in=-2 * BLOCKED)  # so the next tick is late
+            pump.handover.record_claims_valid(0)
+            pump.handover.record_tick(next_in=-2 * BLOCK_THRESHOLD)  # so the next tick is late
         pump.control.cancel_ordered(lambda _: True)
         await asyncio.sleep(0)
         gate.set()
@@ -122,7 +122,7 @@ async def test_a_second_handover_lets_the_repeated_handler_end():
 
 
 @pytest.mark.parametrize(
-    ("lost_in_the_block", "vouched", "spared"), [(False, 0, False), (True, 0, True), (True, 3 * BLOCKED, False)]
+    ("lost_in_the_block", "vouched", "spared"), [(False, 0, False), (True, 0, True), (True, 3 * BLOCK_THRESHOLD, False)]
 )
 async def test_a_block_spares_only_the_handlers_that_it_may_have_lost(lost_in_the_block, vouched, spared):
     now, message = [0.0], SimpleNamespace(lane="a", message_id="1")
@@ -130,13 +130,13 @@ async def test_a_block_spares_only_the_handlers_that_it_may_have_lost(lost_in_th
     slot = Mock(messages=[message], busy=False, drained=False, phase="handling", task=task)
     slot.cancel = lambda reason, why: task.cancel(why)
     handover = Handover({slot}, True, lambda: now[0])
-    handover.ticked(next_in=0)
-    handover.vouched(vouched)
-    now[0] += 2 * BLOCKED
-    handover.vouched(600)  # the source's timer may be the first after the block
-    handover.ticked(next_in=600)
+    handover.record_tick(next_in=0)
+    handover.record_claims_valid(vouched)
+    now[0] += 2 * BLOCK_THRESHOLD
+    handover.record_claims_valid(600)  # the source's timer may be the first after the block
+    handover.record_tick(next_in=600)
     handover.cancel(lambda _: lost_in_the_block)
-    now[0] += 2 * BLOCKED
+    now[0] += 2 * BLOCK_THRESHOLD
     handover.cancel(lambda _: True)
     assert bool(task.cancelling()) is not spared
     task.cancel()

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw import Batch, Retry
-from streamfw.contracts.slot import SLOT
-from streamfw.engine.runtime.calling.second_look import looking, refusable
+from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.engine.runtime.calling.second_look import catch_refusals, with_lease_check
 from streamfw.engine.runtime.holding.handover import Handover
 from streamfw.outcome import NotYet
 from tests.virtual_time import block, elapsed, now, until
@@ -27,8 +27,8 @@ async def test_workers_go_on_when_the_last_hold_ends(kinds):
             getattr(scene.holds, kind)()
         for other in sorted(ENDS.keys() - kinds):
             getattr(scene.holds, ENDS[other])()
-        assert scene.holds.is_only_paused == (kinds == ("pause",))
-        assert scene.pump.handover.is_patient == ("pause" in kinds)
+        assert scene.holds.is_only_by_operator == (kinds == ("pause",))
+        assert scene.pump.handover.waits_for_handlers == ("pause" in kinds)
         for second in (1, 2):  # the first answers the fetch that is under way
             await until(second)
             scene.add(message(f"a{second + 3}"))
@@ -39,16 +39,16 @@ async def test_workers_go_on_when_the_last_hold_ends(kinds):
             await until(second)
             getattr(scene.holds, ENDS[kind])()
         await until(5.01)
-        assert not (scene.queue or scene.holds.is_only_paused or scene.pump.handover.is_patient)
+        assert not (scene.queue or scene.holds.is_only_by_operator or scene.pump.handover.waits_for_handlers)
         assert await scene.to_the_end() == "a1@0 a2@5 a3@6 a4@7 a5@8"
 
 
 async def test_a_hold_takes_the_messages_of_every_waiting_batch():
     async with playing("a1 b1", {}, {"b1": {"bundle": 1}}, batch=Batch(3, wait=2), workers=2) as scene:
         await until(1)
-        scene.holds.hold()
+        scene.holds.pause_for_source()
         await until(5)
-        scene.holds.release()
+        scene.holds.resume_for_source()
         assert set((await scene.to_the_end()).split()) == {"a1@7", "b1@7"}
 
 
@@ -56,9 +56,9 @@ async def test_a_release_drops_waiting_messages_and_cancels_running_ones():
     script = {"a1": Retry(20), "b1": 20, "c1": 20}
     async with playing("a1 b1 a2 b2 c1 1", script, workers=2) as scene:
         await until(2)
-        scene.holds.hold()
-        assert names_of(scene.holds.release(among("a1 b1 b2 c1 1"))) == "a1 b2 1"
-        assert not scene.pump.retries.waiting()
+        scene.holds.pause_for_source()
+        assert names_of(scene.holds.resume_for_source(among("a1 b1 b2 c1 1"))) == "a1 b2 1"
+        assert not scene.pump.known_retries.waiting()
         assert await scene.to_the_end() == "a1@0 b1@0 c1@1 a2@2"
     assert (sorted(scene.cancelled.split()), scene.pump.counters.lost) == (["b1@2", "c1@2"], 5)
 
@@ -66,15 +66,15 @@ async def test_a_release_drops_waiting_messages_and_cancels_running_ones():
 @pytest.mark.parametrize("state", ["prepare", "refuse", "wait"])
 async def test_a_dropped_message_before_its_handler_is_reported_once(state):
     async def before_the_handler(given):
-        getattr(SLOT.get(), state)()
+        getattr(CURRENT_WORKER.get(), state)()
         await asyncio.sleep(2)
 
     async with playing("1 2 3 4", dict.fromkeys("123", before_the_handler), workers=4) as scene:
         await until(0.5)
         scene["3"].lost = True
         for dropped, reported in [("1 4", "1"), ("1 2", "2"), ("1 2", "")]:
-            scene.holds.hold()
-            assert names_of(scene.holds.release(among(dropped))) == reported
+            scene.holds.pause_for_source()
+            assert names_of(scene.holds.resume_for_source(among(dropped))) == reported
 
 
 @pytest.mark.parametrize("is_held", [False, True])
@@ -84,7 +84,7 @@ async def test_taking_messages_away_neither_begins_nor_ends_a_hold(way, is_held)
     async with playing("a1 1 a2 a3 2", script) as scene:
         await until(2)
         if is_held:
-            scene.holds.hold()
+            scene.holds.pause_for_source()
         scene.holds.cancel_ordered(among(""))
         taken = getattr(scene.holds, way)(among("a1" if way == "take_waiting" else "a1 a2 a3"))
         if way == "take_waiting":
@@ -92,7 +92,7 @@ async def test_taking_messages_away_neither_begins_nor_ends_a_hold(way, is_held)
             assert found == [("a1", 7, True), ("a2", 0, False), ("a3", 0, False)]
         assert scene.pool.in_doubt is is_held
         await until(5)
-        scene.holds.release()
+        scene.holds.resume_for_source()
         assert not scene.pool.in_doubt
         assert await scene.to_the_end() == f"a1@0 1@1 2@{5 if is_held else 3}"
 
@@ -102,7 +102,7 @@ async def test_a_hold_interrupts_a_limit_which_also_names_the_pauses_of_its_mess
     async with playing("1", {"1": NotYet(9)}) as scene:
         await until(2)
         limiter = scene.pump.plan.limiter = Mock(send_away=lambda delivery: 30)
-        scene.holds.hold()
+        scene.holds.pause_for_source()
         [taken] = scene.holds.take_waiting(among("1"), for_room)
         scene.pump.plan.limiter = None
     assert (taken.seconds, limiter.interrupt.call_count) == (pause, 1)
@@ -124,16 +124,16 @@ async def test_the_source_checks_its_claims_before_a_late_or_repeated_call(batch
     """The source sees the phase "preparing", and the handler sees "handling"."""
 
     def note_phase():
-        seen.append(SLOT.get().phase)
+        seen.append(CURRENT_WORKER.get().phase)
 
-    @looking
+    @with_lease_check
     async def handler(*, tenant):
         note_phase()
 
     async def repeat(given):
         scene.pool.check_claims_after(now() + (-1 if "late" in events else 9), note_phase)
         if "hold" in events:
-            scene.holds.hold()
+            scene.holds.pause_for_source()
         if "doubt" in events:
             scene.holds.cancel_ordered(among(""))
         scene["1"].lost = "lost" in events
@@ -141,7 +141,7 @@ async def test_the_source_checks_its_claims_before_a_late_or_repeated_call(batch
             await handler(tenant="north")
 
     seen = []
-    async with playing("1", {"1": refusable(repeat)}, batch=batch) as scene:
+    async with playing("1", {"1": catch_refusals(repeat)}, batch=batch) as scene:
         await until(1)
     assert (seen, scene.errors, bool(scene.ended)) == (steps.split(), [], "handling" in steps)
 
@@ -163,15 +163,15 @@ async def test_waiting_for_handlers_and_their_settlements(seconds, finish, back_
     async with playing("1 2 3 4", {"1": 2}) as scene:
         scene.before_settle = lambda settlements: asyncio.sleep(1)
         await until(1)
-        scene.holds.hold()
+        scene.holds.pause_for_source()
         if back_at:
-            scene.holds.stand_aside()
-            asyncio.get_running_loop().call_later(back_at - 1, scene.holds.come_back)
+            scene.holds.pause_for_solo()
+            asyncio.get_running_loop().call_later(back_at - 1, scene.holds.resume_after_solo)
         is_quiet = await scene.holds.quiesce(seconds, finish and among(finish))
         end = elapsed()
         await until(20)
         assert (is_quiet, end, scene.begun) == expected
-        assert not (scene.pool.quiet or scene.pump.settler.rested)
+        assert not (scene.pool.idle_waiters or scene.pump.settler.idle_waiters)
 
 
 @pytest.mark.parametrize(
@@ -179,20 +179,20 @@ async def test_waiting_for_handlers_and_their_settlements(seconds, finish, back_
 )
 async def test_a_loss_cancels_only_handlers_that_must_run_alone(ordered, by_key, cancelled):
     async def commit(given):
-        SLOT.get().commit()
+        CURRENT_WORKER.get().mark_committing()
         await asyncio.sleep(9)
 
     async def cause_the_loss(given):
         for second in (2, 2.5):
             await until(second)
-            scene.holds.hold()
+            scene.holds.pause_for_source()
             handover.cancel(among("1 a1 b1 d1 e1"))
         await asyncio.sleep(9)
 
     script = {"1": 9, "a1": stubborn(2), "b1": 9, "c1": 9, "d1": commit, "e1": cause_the_loss}
     async with playing(" ".join(script), script, {"b1": {"lane": None}}, workers=6) as scene:
-        handover = Handover(scene.pool.slots, ordered, now, by_key)
-        assert handover.is_unwatched == bool(cancelled)
+        handover = Handover(scene.pool.workers, ordered, now, by_key)
+        assert handover.needs_probing == bool(cancelled)
         await until(15)
         assert (scene.cancelled, scene.errors) == (cancelled, [])
 
@@ -213,13 +213,13 @@ async def test_a_handler_is_spared_if_a_blocked_loop_may_have_caused_the_loss(
     blocked, vouched, noticed_after, is_spared
 ):
     async with playing("a1", {"a1": 20}) as scene:
-        handover = Handover(scene.pool.slots, True, now)
+        handover = Handover(scene.pool.workers, True, now)
         await until(1)
-        handover.ticked(100)
-        assert not handover.is_unwatched
+        handover.record_tick(100)
+        assert not handover.needs_probing
         await until(3.1)
         if vouched:
-            handover.vouched(vouched)
+            handover.record_claims_valid(vouched)
         block(blocked)
         await asyncio.sleep(noticed_after)
         handover.cancel(among("a1"))
@@ -229,8 +229,8 @@ async def test_a_handler_is_spared_if_a_blocked_loop_may_have_caused_the_loss(
         handover.cancel(among("a1"))
         await scene.to_the_end()
         assert bool(scene.cancelled) != is_spared
-        handover.ticked(100)
-        assert handover.is_unwatched
+        handover.record_tick(100)
+        assert handover.needs_probing
 
 
 @pytest.mark.parametrize(
@@ -246,9 +246,9 @@ async def test_a_handler_is_spared_if_a_blocked_loop_may_have_caused_the_loss(
 async def test_an_orderly_handover_waits_for_the_end_of_its_handlers(step, is_patient, ended, seconds):
     async with playing("a1 b1 c1", {"a1": step, "b1": step, "c1": 5}, workers=3) as scene:
         await until(1)
-        scene.holds.hold()
+        scene.holds.pause_for_source()
         if is_patient:
             scene.holds.pause()
-        assert await scene.pump.handover.finish(2, among("a1 b1")) is ended
+        assert await scene.pump.handover.hand_over(2, among("a1 b1")) is ended
         assert elapsed() - 1 == pytest.approx(seconds, abs=0.025)
     assert len(scene.cancelled.split()) == (0 if step == 2 else 2)

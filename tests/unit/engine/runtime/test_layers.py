@@ -10,13 +10,13 @@ import pytest
 
 from streamfw import Ack, DeadLetter, Drop, Retry
 from streamfw.broker import Subscription, UnitOfWork
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.transactions import Terms
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.engine.runtime.calling import second_look
-from streamfw.engine.runtime.calling.repeats import undoing_failed_calls
-from streamfw.engine.runtime.calling.second_look import Refused, refusable, refuse
-from streamfw.engine.runtime.calling.transaction import InTransaction
+from streamfw.engine.runtime.calling.repeats import with_savepoint_guards
+from streamfw.engine.runtime.calling.second_look import Refused, catch_refusals, refuse
+from streamfw.engine.runtime.calling.transaction import TransactionLayer
 from streamfw.engine.runtime.working import expiry
 from streamfw.errors import BrokerRefused, LeaseLost, PartialFailure, UnknownRefusal
 from streamfw.message import DUE, EXPIRES, Headers, MessageBatch
@@ -34,10 +34,10 @@ pytestmark = pytest.mark.virtual_time
 
 
 def new_slot():
-    slot = Slot(Mock(), now)
+    slot = WorkerState(Mock(), now)
     slot.task = asyncio.current_task()
-    slot.begin_call(message("1"), now())
-    SLOT.set(slot)
+    slot.start_call(message("1"), now())
+    CURRENT_WORKER.set(slot)
     return slot
 
 
@@ -118,18 +118,18 @@ class Unit(UnitOfWork):
             raise self.error
 
     async def __aenter__(self):
-        assert SLOT.get().started == math.inf
+        assert CURRENT_WORKER.get().started_at == math.inf
         await self.step("begin")
         return self
 
     async def handle(self, given):
         assert given.unit is current_unit() is self
-        assert (SLOT.get().started, SLOT.get().in_thread) == (now(), False)
+        assert (CURRENT_WORKER.get().started_at, CURRENT_WORKER.get().in_thread) == (now(), False)
         await after_commit(lambda: self.step("after"), lambda: self.step("otherwise"))
         await self.step("handle")
 
     async def finish(self, outcome):
-        assert SLOT.get().phase == "committing"
+        assert CURRENT_WORKER.get().phase == "committing"
         await self.step("commit")
 
     async def __aexit__(self, *raised):
@@ -142,7 +142,7 @@ class Unit(UnitOfWork):
         self.log.append("end")
 
     def around(self, inner=None, **options):
-        return InTransaction(inner or self.handle, lambda deliveries: self, SETTLED, **options).call
+        return TransactionLayer(inner or self.handle, lambda deliveries: self, SETTLED, **options).call
 
 
 def refused_data():
@@ -246,7 +246,7 @@ async def test_each_step_after_a_shared_commit_has_the_whole_timeout(shared, res
 
     slot = new_slot()
     await Unit().around(handle, shared=shared)(message("1"))
-    assert round(now() - slot.started) == used
+    assert round(now() - slot.started_at) == used
 
 
 # -- middleware that repeats a call
@@ -286,7 +286,7 @@ async def logs_of(layers, results, writes=True, has_orm=False, **facts):
             raise result
         return result
 
-    call = refusable(compose(handle, undoing_failed_calls(layers)))
+    call = catch_refusals(compose(handle, with_savepoint_guards(layers)))
     logs = []
     for _ in range(3):
         new_slot()
@@ -371,22 +371,22 @@ async def test_a_refusal_replaces_any_error_that_does_not_end_the_worker(kind):
         raise kind
 
     new_slot()
-    assert type(await ending_of(refusable(call)(None))) is (NotYet if kind in (KeyError, Refused) else kind)
+    assert type(await ending_of(catch_refusals(call)(None))) is (NotYet if kind in (KeyError, Refused) else kind)
 
 
 @pytest.mark.parametrize("is_sure", [False, True])
 @pytest.mark.parametrize(("must_check", "loop_answers"), [(False, False), (True, False), (True, True)])
 async def test_a_thread_begins_only_if_the_loop_has_checked_its_claims(must_check, loop_answers, is_sure, monkeypatch):
-    monkeypatch.setattr(second_look, "_ANSWER", 0)
+    monkeypatch.setattr(second_look, "_LOOP_TIMEOUT", 0)
     slot = new_slot()
-    slot.prepare()
-    slot.pool.must_check.return_value = must_check
-    slot.pool.is_sure.return_value = is_sure
+    slot.mark_preparing()
+    slot.pool.needs_claim_check.return_value = must_check
+    slot.pool.owns_messages.return_value = is_sure
     slot.task = Mock()
     slot.task.get_loop().call_soon_threadsafe = lambda check: loop_answers and check()
     handler = Mock()
     with suppress(Refused):
-        second_look.looking_from_thread(handler)(1, tenant=2)
+        second_look.with_lease_check_in_thread(handler)(1, tenant=2)
     begins = is_sure and must_check == loop_answers
     assert handler.call_args_list == [((1,), {"tenant": 2})] * begins
-    assert (slot.phase, slot.pool.check.called) == ("handling" if begins else "refused", loop_answers)
+    assert (slot.phase, slot.pool.run_claim_check.called) == ("handling" if begins else "refused", loop_answers)

@@ -312,12 +312,12 @@ async def test_what_is_cancelled_with_everything_else_is_unsettled(leaks: bool) 
 
     source = FakeSource(prepared(3))
     async with pumping(handle, source, workers=3, policy=Policy(attempts=1)) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running == 3)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers == 3)
         if leaks:
             other.cancel()
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
-        await eventually(lambda: rig.pump.worker_pool.running == 0)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers == 0)
         assert (rig.pump.counters.dead, rig.pump.counters.released) == (0, 3)
         source.calls.remove("fetch cancelled")  # which nobody does but the loop's end
     assert source.ended == {}
@@ -329,11 +329,11 @@ async def test_a_worker_cancelled_while_it_rests_is_replaced() -> None:
     source = FakeSource([])
     async with pumping(handle, source, workers=3) as rig:
         await turns(3)
-        for slot in list(rig.pump.worker_pool.slots):
+        for slot in list(rig.pump.worker_pool.workers):
             slot.task.cancel()
         source.add(*prepared(50))
         await rig.all_ended(50)
-        assert len(rig.pump.worker_pool.slots) == 3
+        assert len(rig.pump.worker_pool.workers) == 3
 
 
 # -- outcomes
@@ -792,7 +792,7 @@ async def test_other_tasks_get_their_turn(workers: int) -> None:
 
 @either_way
 async def test_a_task_per_message(capabilities: Any) -> None:
-    from streamfw.engine.assembly.calls.wrappers import in_a_task
+    from streamfw.engine.assembly.calls.wrappers import in_own_task
 
     tasks: set[int] = set()
     kept: list[object] = []
@@ -810,7 +810,7 @@ async def test_a_task_per_message(capabilities: Any) -> None:
             raise ValueError
 
     rig = await run_all(
-        handle, prepared(30), workers=2, wrap=in_a_task, timeout=1.0, policy=quick(2), capabilities=capabilities
+        handle, prepared(30), workers=2, wrap=in_own_task, timeout=1.0, policy=quick(2), capabilities=capabilities
     )
     assert len(tasks) == len(kept) == 32
     assert rig.source.outcomes(DeadLetter) == ([3] if capabilities is NATIVE else [])

@@ -55,9 +55,9 @@ async def test_a_batch_waits_for_more_and_not_for_ever() -> None:
 
     source = FakeSource(prepared(3))
     async with pumping(handle, source, batch=Batch(10, wait=5.0)) as rig:
-        await eventually(lambda: any(len(slot.holds) == 3 for slot in rig.pump.worker_pool.slots))
+        await eventually(lambda: any(len(slot.reserved) == 3 for slot in rig.pump.worker_pool.workers))
         source.add(*prepared(4, start=3))
-        await eventually(lambda: any(len(slot.holds) == 7 for slot in rig.pump.worker_pool.slots))
+        await eventually(lambda: any(len(slot.reserved) == 7 for slot in rig.pump.worker_pool.workers))
         source.add(*prepared(5, start=7))
         await eventually(lambda: len(source.ended) == 10, message="a full batch does not wait")
         assert sizes == [10]
@@ -76,16 +76,16 @@ async def test_what_lingers(how: str) -> None:
     source = FakeSource(prepared(3, lambda n: f"k{n}"))
     async with pumping(handle, source, batch=Batch(10, wait=0.3), ordered=True) as rig:
         pump = rig.pump
-        await eventually(lambda: any(len(slot.holds) == 3 for slot in pump.worker_pool.slots))
+        await eventually(lambda: any(len(slot.reserved) == 3 for slot in pump.worker_pool.workers))
         delivery = next(d for d in source.out.values() if d.position == 1)
         if how == "lose":
             source.lose(delivery)
         elif how == "cancel":
-            (slot,) = pump.worker_pool.slots
+            (slot,) = pump.worker_pool.workers
             slot.task.cancel()
         else:
             pump.control.hold()
-            assert pump.worker_pool.running == 0
+            assert pump.worker_pool.busy_workers == 0
             assert await pump.control.quiesce(1)
             if how == "hold and drop":
                 source.lose(delivery)
@@ -106,12 +106,12 @@ async def test_an_arrival_and_a_cancellation_at_once_lose_no_wake() -> None:
 
     source = FakeSource(prepared(1))
     async with pumping(handle, source, batch=Batch(4, wait=0.2), workers=3) as rig:
-        await eventually(lambda: any(slot.holds for slot in rig.pump.worker_pool.slots))
-        (lingering,) = [slot for slot in rig.pump.worker_pool.slots if slot.holds]
+        await eventually(lambda: any(slot.reserved for slot in rig.pump.worker_pool.workers))
+        (lingering,) = [slot for slot in rig.pump.worker_pool.workers if slot.reserved]
         for message in prepared(1, start=1):
-            rig.pump.room.enter(1)
-            rig.pump.worker_pool.arrive([source._deliver(message)])
-        assert rig.pump.worker_pool._spare, "the one that lingers is woken"
+            rig.pump.budget.add_in_flight(1)
+            rig.pump.worker_pool.enqueue([source._deliver(message)])
+        assert rig.pump.worker_pool._is_spare_waking, "the one that lingers is woken"
         lingering.task.cancel()
         await rig.all_ended(2)
     assert sorted(done) == [0, 1]
@@ -321,7 +321,7 @@ async def test_what_arrives_goes_to_the_batch_that_lingers_for_it() -> None:
         assert isinstance(worker_pool, BatchWorkerPool)
         for start in (1, 3):
             await eventually(
-                lambda: len(worker_pool.lingering) == 1 and len(worker_pool.idle) == 1 and not worker_pool.ready
+                lambda: len(worker_pool.lingering) == 1 and len(worker_pool.idle_signals) == 1 and not worker_pool.ready
             )
             source.add(*prepared(2, lambda n: "one", start=start))
         await rig.all_ended(5)
@@ -391,7 +391,7 @@ async def test_what_a_batch_parks_while_the_pump_is_held_is_not_forgotten(moved:
 
     source = FakeSource(prepared(4, lambda n: "one"))
     async with pumping(handle, source, batch=Batch(4, wait=1), ordered=True) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running and len(source.out) == 4)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers and len(source.out) == 4)
         rig.pump.control.hold()
         gate.set()
         assert await rig.pump.control.quiesce(5)

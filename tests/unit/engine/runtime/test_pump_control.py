@@ -53,7 +53,7 @@ async def test_a_postponed_message_waits_in_its_place(batch, ordered, holds, wai
         await eventually(lambda: len(source.ended) == 6 - len(waiting) and rig.pump.control.held[0] == len(waiting))
         assert sorted(handled) == sorted({*range(6)} - {*waiting})
         assert 0 < rig.pump.control.pause_left(source.delivery) <= HOUR
-        rig.pump.lanes.now(source.delivery)
+        rig.pump.lanes.end_delay(source.delivery)
         await rig.all_ended(6)
         assert handled[-len(waiting) :] == waiting
 
@@ -76,7 +76,7 @@ async def test_a_source_learns_count_and_pause_of_a_retry_until_it_is_closed(fai
 
     source = Storing(prepared(1, lambda n: "k"))
     async with pumping(handler, source, ordered=True) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running if fails_in_the_drain else noted)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers if fails_in_the_drain else noted)
         await rig.drain(HOUR)
     ((delivery, attempt, pause),) = noted
     assert attempt == 2 and HOUR / 2 < pause <= HOUR
@@ -101,7 +101,7 @@ async def test_whole_keys_are_given_back_and_a_fetch_under_way_does_not_overtake
         source.add(*prepared(1, lambda n: "k1", start=6))
         await eventually(lambda: rig.pump.counters.released == 5)
         may_end.set()
-        await eventually(lambda: rig.pump.worker_pool.has_idle)
+        await eventually(lambda: rig.pump.worker_pool.has_idle_worker)
         assert len(source.limits) == 2, "no fetch begins before the releases are settled"
         may_settle.set()
         await rig.all_ended(7)
@@ -155,7 +155,7 @@ async def test_a_retry_that_falls_due_waits_while_a_suspect_of_its_pump_is_alone
     async with pumping(handler, source, ordered=True) as rig:
         await eventually(lambda: rig.pump.control.held[0])
         assert await rig.pump.control.solo.enter(rig.pump.control, HOUR)
-        rig.pump.lanes.now(*source.out.values())
+        rig.pump.lanes.end_delay(*source.out.values())
         await turns(20)
         assert attempts == [1]
         rig.pump.control.solo.leave()
@@ -181,10 +181,10 @@ async def test_a_pump_tells_whether_it_can_fetch_while_a_settlement_runs(count, 
 
     async with pumping(handler, Delaying(prepared(count)), prefetch=8) as rig:
         await settling.wait()
-        await eventually(lambda: rig.pump.worker_pool.has_idle)
+        await eventually(lambda: rig.pump.worker_pool.has_idle_worker)
         may_settle.set()
         assert told == [has_room]
-        assert (rig.pump.room.wanted() > 0) == has_room
+        assert (rig.pump.budget.messages_to_fetch() > 0) == has_room
 
 
 async def test_a_delivery_is_at_work_while_its_job_record_is_stored():

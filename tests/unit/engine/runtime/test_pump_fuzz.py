@@ -39,12 +39,12 @@ class NotingSource(FakeSource):
     note: Callable[[Message], None]
 
 
-class NotingFlow(flow.Flow):
-    def end_not_acked(self, delivery: Delivery, outcome: Outcome) -> bool:
-        stays = super().end_not_acked(delivery, outcome)
+class NotingFlow(flow.OutcomeDispatcher):
+    def dispatch(self, delivery: Delivery, outcome: Outcome) -> bool:
+        stays = super().dispatch(delivery, outcome)
         if isinstance(outcome, Drop | DeadLetter):
-            assert isinstance(self._life.source, NotingSource)
-            self._life.source.note(delivery)
+            assert isinstance(self._lifecycle.source, NotingSource)
+            self._lifecycle.source.note(delivery)
         return stays
 
 
@@ -175,7 +175,7 @@ class Trial:
                 source.lose_lane(f"k{dice.randrange(8)}")
             elif x < 0.8:
                 rig.connection.publish_faults.append(away())
-            elif x < 0.9 and (slots := sorted(pump.worker_pool.slots, key=id)):
+            elif x < 0.9 and (slots := sorted(pump.worker_pool.workers, key=id)):
                 dice.choice(slots).task.cancel()
 
     async def run(self) -> None:
@@ -228,11 +228,11 @@ async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:
         return 0.001
 
-    monkeypatch.setattr(pump_module, "Flow", NotingFlow)
+    monkeypatch.setattr(pump_module, "OutcomeDispatcher", NotingFlow)
     monkeypatch.setattr(settler_module, "backoff", soon)
     monkeypatch.setattr(reopener, "backoff", soon)
-    monkeypatch.setattr(flow, "PAUSE", (0.001, 0.002))
-    monkeypatch.setattr(fetcher, "TICK", 0.02)
+    monkeypatch.setattr(flow, "RERUN_DELAY_RANGE", (0.001, 0.002))
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.02)
     seeds = range(int(FIRST), int(LAST))
     for begin in range(seeds.start, seeds.stop, AT_ONCE):
         some = [Trial(seed) for seed in seeds if begin <= seed < begin + AT_ONCE]

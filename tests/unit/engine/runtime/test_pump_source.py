@@ -151,7 +151,7 @@ async def test_two_may_wait_for_quiet() -> None:
 
     source = FakeSource(prepared(1))
     async with pumping(handle, source) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers)
         rig.pump.control.hold()
         both = asyncio.gather(rig.pump.control.quiesce(5), rig.pump.control.quiesce(5))
         await turns(2)
@@ -202,19 +202,19 @@ async def test_what_a_worker_is_about_to_begin_is_held_and_dropped_too() -> None
 
         def always_over(slot) -> float:
             worker_pool._slice_owner = slot
-            worker_pool._slice_end = -1.0
+            worker_pool._slice_ends_at = -1.0
             return worker_pool.clock()
 
-        worker_pool._new_slice = always_over  # type: ignore[method-assign]
+        worker_pool._start_slice = always_over  # type: ignore[method-assign]
         for _ in range(1000):
-            if any(slot.holds for slot in worker_pool.slots):
+            if any(slot.reserved for slot in worker_pool.workers):
                 break
             await asyncio.sleep(0)
-        held = [d for slot in worker_pool.slots for d in slot.holds]
+        held = [d for slot in worker_pool.workers for d in slot.reserved]
         assert len(held) == 1, "a worker yields with a message"
         number = int(held[0].message_id[1:])
         rig.pump.control.hold()
-        assert rig.pump.worker_pool.running == 0
+        assert rig.pump.worker_pool.busy_workers == 0
         last = len(begun)
         assert await rig.pump.control.quiesce(1)
         source.lose(held[0])
@@ -240,7 +240,7 @@ async def test_hold_during_retry_waits(capabilities: Any) -> None:
         await eventually(lambda: rig.pump.counters.retried)
         rig.pump.control.hold()
         assert await rig.pump.control.quiesce(60)
-        await eventually(lambda: not rig.pump.lanes.waiting, message="the pauses end while it is held")
+        await eventually(lambda: not rig.pump.lanes.delayed_lanes, message="the pauses end while it is held")
         assert rig.pump.lanes.held == 0
         rig.pump.control.release()
         await rig.all_ended(80)
@@ -331,7 +331,7 @@ async def test_a_source_that_opens_but_delivers_nothing_is_opened_more_and_more_
         source.fail_fetch(away("the connection is cut"))
         await eventually(lambda: rig.pump.counters.reopened == 5)
         assert tries == [0, 1, 2, 3, 0]
-        monkeypatch.setattr(reopener, "CALM", 0.0)
+        monkeypatch.setattr(reopener, "STABLE_AFTER_SECONDS", 0.0)
         source.fail_fetch(away("the connection is cut"))
         await eventually(lambda: rig.pump.counters.reopened == 6)
         assert tries[-1] == 0
@@ -356,7 +356,7 @@ async def test_what_did_not_survive_a_reopen_is_forgotten(workers: int) -> None:
         source.queue.extendleft(reversed(lost))
 
     async with pumping(handle, source, workers=workers, ordered=True, prefetch=200) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running == workers)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers == workers)
         source.on_reopen = cut
         source.fail_fetch(away())
         await eventually(lambda: rig.pump.counters.reopened)
@@ -496,7 +496,7 @@ async def test_a_fixed_prefetch_is_never_exceeded() -> None:
 
 
 async def test_slow_handlers_give_back_what_others_could_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetcher, "TICK", 0.06)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.06)
     gate = asyncio.Event()
 
     async def handle(order: Order) -> None:
@@ -515,7 +515,7 @@ async def test_slow_handlers_give_back_what_others_could_do(monkeypatch: pytest.
 
 async def test_a_hot_key_does_not_make_the_prefetch_grow(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is parked behind one key was not taken by anybody."""
-    monkeypatch.setattr(fetcher, "TICK", 0.06)
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.06)
     gate = asyncio.Event()
     begun = 0
 
@@ -527,14 +527,14 @@ async def test_a_hot_key_does_not_make_the_prefetch_grow(monkeypatch: pytest.Mon
     source = FakeSource(prepared(2000, lambda n: "hot"))
     async with pumping(handle, source, workers=8, ordered=True) as rig:
         looks = 0
-        adapt = rig.pump._fetcher._adapt
+        adapt = rig.pump._fetcher._adapt_prefetch
 
         def look() -> None:
             nonlocal looks
             looks += 1
             adapt()
 
-        rig.pump._fetcher._adapt = look  # type: ignore[method-assign]
+        rig.pump._fetcher._adapt_prefetch = look  # type: ignore[method-assign]
         await eventually(lambda: looks >= 5)
         assert begun == 1
         assert rig.pump.prefetch.size <= 100
@@ -598,7 +598,7 @@ async def test_the_byte_budget() -> None:
 
     source = FakeSource(big)
     async with pumping(handle, source, workers=2, max_bytes=8000) as rig:
-        await eventually(lambda: rig.pump.prefetch.average)
+        await eventually(lambda: rig.pump.prefetch.average_bytes)
         await rig.all_ended(200)
     # The first fetch does not know yet how large they are; a source cuts it by bytes, this one does not.
     assert max(source.limits[1:]) <= 8
@@ -688,7 +688,7 @@ async def test_a_source_that_fails_while_it_is_closed_leaves_nothing_running(
     setattr(source, method, fails)
     with caplog.at_level(logging.WARNING, "streamfw"):
         async with pumping(handle, source, workers=2) as rig:
-            await eventually(lambda: rig.pump.worker_pool.running == 2)
+            await eventually(lambda: rig.pump.worker_pool.busy_workers == 2)
             await rig.drain(0.01)
     assert f"cut in {method}" in caplog.text
     assert source.calls == ["stop", "flush", "close"]
@@ -705,7 +705,7 @@ async def test_a_handler_that_turns_its_cancellation_into_an_error_is_unsettled(
 
     source = FakeSource(prepared(1))
     async with pumping(handle, source, policy=Policy(1)) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers)
         await rig.drain(0.01)
     assert source.settlements == []
     assert source.queue[0].attempt == 1
@@ -717,7 +717,7 @@ async def test_a_timeout_during_the_drain_is_a_failure() -> None:
 
     source = FakeSource(prepared(1))
     async with pumping(handle, source, timeout=1.0, policy=Policy(1)) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers)
         await rig.drain(10)
     assert source.outcomes(DeadLetter) == [0]
 
@@ -735,7 +735,7 @@ async def test_drain_tells_a_handler_again_that_swallows_its_cancellation() -> N
 
     source = FakeSource(prepared(1))
     async with pumping(handle, source) as rig:
-        await eventually(lambda: rig.pump.worker_pool.running)
+        await eventually(lambda: rig.pump.worker_pool.busy_workers)
         await rig.drain(0.01)
     assert told == 2
     assert source.outcomes(Ack) == [0], "it finished after all"
@@ -751,7 +751,7 @@ async def test_drain_settles_what_is_done_although_the_source_was_away(monkeypat
 
 
 async def test_drain_gives_up_on_a_source_that_stays_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pump_module, "GRACE", 0.2)
+    monkeypatch.setattr(pump_module, "GRACE_SECONDS", 0.2)
     source = FakeSource(prepared(5))
     source.settle_faults.extend(away() for _ in range(10_000))
     async with pumping(nothing, source) as rig:
@@ -763,7 +763,7 @@ async def test_drain_gives_up_on_a_source_that_stays_away(monkeypatch: pytest.Mo
 
 
 async def test_drain_cuts_off_a_settlement_that_never_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pump_module, "GRACE", 0.1)
+    monkeypatch.setattr(pump_module, "GRACE_SECONDS", 0.1)
 
     async def hangs(settlements: Sequence[Settlement]) -> None:
         await asyncio.sleep(60)

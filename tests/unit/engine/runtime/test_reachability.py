@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.brokerkit.signal import Signal
 from streamfw.engine.publishing import transmitting
-from streamfw.engine.runtime.connecting.reachability import FORGET, PATIENCE, Reachability
+from streamfw.engine.runtime.connecting.reachability import FORGET_AFTER_SECONDS, UNHEALTHY_AFTER_SECONDS, Reachability
 from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.message import Outgoing
@@ -26,35 +26,35 @@ async def _nothing(order: Order) -> None: ...
 async def test_the_first_success_ends_the_pauses_of_all_others() -> None:
     now = 100.0
     reachability = Reachability(lambda: now)
-    pauses = [asyncio.create_task(reachability.pause(Signal(), 60)) for _ in range(3)]
+    pauses = [asyncio.create_task(reachability.back_off(Signal(), 60)) for _ in range(3)]
     await asyncio.sleep(0)
-    reachability.works()
+    reachability.record_reached()
     await asyncio.wait_for(asyncio.gather(*pauses), 1)
-    late = asyncio.create_task(reachability.pause(Signal(), 60))
+    late = asyncio.create_task(reachability.back_off(Signal(), 60))
     await asyncio.sleep(0)
-    reachability.works()  # at once again: a source that opens and breaks must not keep the others busy
+    reachability.record_reached()  # at once again: a source that opens and breaks must not keep the others busy
     await asyncio.sleep(0)
     assert not late.done()
     now += 1
-    reachability.works()
+    reachability.record_reached()
     await asyncio.wait_for(late, 1)
 
 
 def test_publishing_is_unhealthy_after_some_seconds_and_not_for_ever() -> None:
     now = 0.0
     reachability = Reachability(lambda: now)
-    reachability.publish_failed(Rejected("the message's own fault"))
-    now = PATIENCE + 1
+    reachability.record_publish_error(Rejected("the message's own fault"))
+    now = UNHEALTHY_AFTER_SECONDS + 1
     assert reachability.health().ok
-    reachability.publish_failed(Unavailable("disk full"))
+    reachability.record_publish_error(Unavailable("disk full"))
     assert reachability.health().ok, "it may be over in a moment"
-    now += PATIENCE
+    now += UNHEALTHY_AFTER_SECONDS
     assert not reachability.health().ok
     assert "disk full" in reachability.health().detail
-    now += FORGET + 1
+    now += FORGET_AFTER_SECONDS + 1
     assert reachability.health().ok, "nobody has tried since"
-    reachability.publish_failed(Unavailable("disk full"))
-    reachability.publish_worked()
+    reachability.record_publish_error(Unavailable("disk full"))
+    reachability.record_publish_success()
     assert reachability.health().ok
 
 
@@ -62,26 +62,26 @@ def test_publishing_is_unhealthy_after_some_seconds_and_not_for_ever() -> None:
 def test_a_forgotten_failure_does_not_count_for_a_new_one(was_reached: bool) -> None:
     now = 0.0
     reachability = Reachability(lambda: now)
-    reachability.publish_failed(Unavailable("away"))
+    reachability.record_publish_error(Unavailable("away"))
     if was_reached:
-        reachability.works()
-    now += FORGET + 1
-    reachability.publish_failed(Unavailable("away again"))
+        reachability.record_reached()
+    now += FORGET_AFTER_SECONDS + 1
+    reachability.record_publish_error(Unavailable("away again"))
     assert reachability.health().ok
-    now += PATIENCE
-    assert reachability.health().detail == f"publishing has failed for {PATIENCE:.0f} s: away again"
+    now += UNHEALTHY_AFTER_SECONDS
+    assert reachability.health().detail == f"publishing has failed for {UNHEALTHY_AFTER_SECONDS:.0f} s: away again"
 
 
 @pytest.mark.parametrize(("error", "is_over"), [(Unavailable("away"), True), (Blocked("memory alarm"), False)])
 def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over):
     now = 0.0
     reachability = Reachability(lambda: now)
-    reachability.publish_failed(error)
-    now += PATIENCE
+    reachability.record_publish_error(error)
+    now += UNHEALTHY_AFTER_SECONDS
     assert not reachability.health().ok
-    reachability.works()
+    reachability.record_reached()
     assert reachability.health().ok == is_over
-    reachability.publish_failed(error)
+    reachability.record_publish_error(error)
     assert not reachability.health().ok, "publishing has failed all along"
 
 
@@ -94,13 +94,13 @@ async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest
         await eventually(lambda: rig.pump.troubles)
         async with pumping(_nothing, two, reachability=shared, alone=False) as other:
             await other.all_ended(3)
-            shared.works()  # as after a publish, or a source that was opened again
+            shared.record_reached()  # as after a publish, or a source that was opened again
             await rig.all_ended(3)
     assert one.outcomes(Ack) == [0, 1, 2]
 
 
 async def test_a_blocked_settlement_is_tried_again_and_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.settler.BLOCKED", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.settler.BLOCKED_RETRY_SECONDS", 0.05)
     source = FakeSource(prepared(20))
     tries = 0
     settle = source.settle
@@ -126,7 +126,7 @@ async def test_a_blocked_settlement_is_tried_again_and_holds_up_nobody(monkeypat
 
 
 async def test_a_drain_that_gives_blocked_settlements_up_says_so(monkeypatch, caplog):
-    monkeypatch.setattr("streamfw.engine.runtime.pump.GRACE", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.pump.GRACE_SECONDS", 0.05)
     source = FakeSource(prepared(1))
     tried = asyncio.Event()
 
@@ -142,8 +142,8 @@ async def test_a_drain_that_gives_blocked_settlements_up_says_so(monkeypatch, ca
 
 
 async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transmitting, "FEW", 3)
-    monkeypatch.setattr(transmitting, "WAITING_BYTES", 2)
+    monkeypatch.setattr(transmitting, "FEW_MESSAGES", 3)
+    monkeypatch.setattr(transmitting, "MAX_IN_FLIGHT_BYTES", 2)
     gate = asyncio.Event()
     publish = MemoryConnection.publish
 
@@ -165,7 +165,7 @@ async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyP
 async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.working.workers.CANCEL_EVERY", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.working.workers.CANCEL_INTERVAL", 0.05)
     cancelled, stubborn = 0, True
 
     @subscriber("q", timeout=0.05, attempts=1)

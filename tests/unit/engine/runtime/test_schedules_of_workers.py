@@ -9,12 +9,12 @@ import pytest
 
 from streamfw import Batch, Drop, Retry
 from streamfw.codec import KeyedDecoder
-from streamfw.contracts.slot import SLOT, untimed
+from streamfw.contracts.slot import CURRENT_WORKER, untimed
 from streamfw.errors import CodecUnavailable
 from streamfw.message import EXPIRES, Headers
 from streamfw.outcome import Alone, NotYet
 from streamfw.outcome.asking import messages_of
-from streamfw.util.clock import SHIFTS
+from streamfw.util.clock import CLOCK_OFFSETS
 from tests.virtual_time import block, elapsed, now, until
 
 from .scenes import among, message, messages, names_of, playing, stubborn
@@ -99,7 +99,7 @@ async def test_a_leak_replaces_one_worker_and_is_logged_once(kind, caplog):
         await until(2.5)
         assert "context variables" not in caplog.text
         await scene.to_the_end()
-        assert (scene.pool.replaced, len(scene.pool.slots)) == (2, 1)
+        assert (scene.pool.replaced, len(scene.pool.workers)) == (2, 1)
     assert caplog.text.count("context variables") == 1
 
 
@@ -193,7 +193,7 @@ async def test_pauses_that_began_in_another_process(options, begun):
         scene.pool.check_claims_after(now() + 100, pytest.fail)
         assert await scene.to_the_end() == begun
         assert not scene.pool.postponed
-        assert scene.pool.unchecked_until > now()
+        assert scene.pool.skip_checks_until > now()
 
 
 @each_kind
@@ -201,16 +201,16 @@ async def test_a_cancelled_worker_passes_its_wake_on_and_is_replaced(kind, caplo
     async with playing(workers=2, **kind) as scene:
         await until(1)
         waiter = scene.pool.idle[-1].waiter
-        [woken] = [slot.task for slot in scene.pool.slots if slot.task._fut_waiter is waiter]
-        scene.pump.room.enter(2)
-        scene.pool.arrive(list(map(scene._deliver, messages("1 2"))))
+        [woken] = [slot.task for slot in scene.pool.workers if slot.task._fut_waiter is waiter]
+        scene.pump.budget.add_in_flight(2)
+        scene.pool.enqueue(list(map(scene._deliver, messages("1 2"))))
         woken.cancel()
         await until(3)
-        for slot in scene.pool.slots:
+        for slot in scene.pool.workers:
             slot.task.cancel()
         assert await scene.to_the_end() == "1@1 2@1"
-        assert (scene.pool.replaced, len(scene.pool.slots), len(scene.pool.idle)) == (3, 2, 2)
-    assert (scene.pool.replaced, scene.pool.slots) == (3, set())
+        assert (scene.pool.replaced, len(scene.pool.workers), len(scene.pool.idle)) == (3, 2, 2)
+    assert (scene.pool.replaced, scene.pool.workers) == (3, set())
     assert "context variables" not in caplog.text
 
 
@@ -226,7 +226,7 @@ async def test_an_error_of_a_worker_itself_ends_the_subscriber(kind):
 async def test_a_reserved_message_begins_before_the_loop_turns():
     async def reserve(given):
         block(1)
-        scene.pool.reserve(SLOT.get())
+        scene.pool.reserve(CURRENT_WORKER.get())
         asyncio.get_running_loop().call_soon(lambda: seen.add(scene.begun))
 
     seen = set()
@@ -292,10 +292,10 @@ async def test_bundles_wait_side_by_side_until_they_are_hurried():
     fields = {name: {"bundle": int(name) % 2} for name in "1234"}
     async with playing("1 2 3 4", {}, fields, batch=Batch(3, wait=5), workers=2) as scene:
         await until(2)
-        assert scene.pool.has_idle
+        assert scene.pool.has_idle_worker
         scene.pool.hurry()
         await until(2.5)
-        assert (scene.pool.has_idle, scene.pool.at_work, scene.pool.running) == (False, 4, 2)
+        assert (scene.pool.has_idle_worker, scene.pool.running_messages, scene.pool.busy_workers) == (False, 4, 2)
         assert set((await scene.to_the_end()).split()) == {"1+3@2", "2+4@2"}
 
 
@@ -303,7 +303,7 @@ async def test_a_waiting_batch_takes_what_was_parked_in_its_keys_first():
     async with playing("a1 b1", batch=Batch(6, wait=5)) as scene:
         await until(1)
         for one in map(scene._deliver, messages("a2 a3 b2 b3")):
-            scene.pump.room.enter(1)
+            scene.pump.budget.add_in_flight(1)
             scene.pump.lanes.park(one.lane, one)
         scene.add(message("a4"))
         assert await scene.to_the_end() in ("a1+b1+a2+a3+b2+b3@1 a4@7", "a1+b1+b2+b3+a2+a3@1 a4@7")
@@ -313,7 +313,7 @@ async def test_a_waiting_batch_does_not_overtake_a_parked_message_that_must_run_
     async with playing("a1", batch=Batch(3, wait=5)) as scene:
         await until(1)
         scene.pool.policy.suspects.add("a2")
-        scene.pump.room.enter(1)
+        scene.pump.budget.add_in_flight(1)
         scene.pump.lanes.park("a", scene._deliver(message("a2")))
         scene.add(message("a3"))
         assert await scene.to_the_end() == "a1@5 a2@6 a3@12"
@@ -337,7 +337,7 @@ async def test_a_batch_goes_on_without_its_bad_messages(commits_position, settle
         assert await scene.to_the_end() == "3+5@1"
         counters = scene.pump.counters
         assert (counters.acked, counters.expired, counters.dead, counters.lost) == (2, 2, 2, 2)
-        assert not any(slot.uncalled for slot in scene.pool.slots)
+        assert not any(slot.uncalled for slot in scene.pool.workers)
 
 
 async def test_the_rest_of_a_batch_waits_for_its_codec(monkeypatch):
@@ -350,7 +350,7 @@ async def test_the_rest_of_a_batch_waits_for_its_codec(monkeypatch):
         values.append(batch.values)
 
     values = []
-    monkeypatch.setattr("streamfw.engine.runtime.flow.REST", (2, 2))
+    monkeypatch.setattr("streamfw.engine.runtime.flow.NOT_BEGUN_DELAY_RANGE", (2, 2))
     async with playing("a1 b1 b2 c1", {"a1": note}, batch=Batch(4, wait=0)) as scene:
         scene.pool.decode = KeyedDecoder(decode)
         assert await scene.to_the_end() in ("a1@0 c1+b1+b2@2", "a1@0 b1+b2+c1@2")
@@ -425,7 +425,7 @@ async def test_a_shared_commit_ends_early(event, commits, request):
     async with playing("1 2 3 4", {}, fields, shared=(4, 100), expired=Drop) as scene:
         await until(1.5)
         if event == "hold":
-            scene.holds.hold()
+            scene.holds.pause_for_source()
         elif event == "drain":
             await scene.rig.drain()
         elif event == "check":
@@ -433,8 +433,8 @@ async def test_a_shared_commit_ends_early(event, commits, request):
         elif event == "loss":
             scene["3"].lost = True
         else:
-            SHIFTS.append(lambda: 7200)
-            request.addfinalizer(SHIFTS.pop)
+            CLOCK_OFFSETS.append(lambda: 7200)
+            request.addfinalizer(CLOCK_OFFSETS.pop)
         await until(20)
     assert scene.commits == commits
     assert ("3@" in scene.begun) == (event == "check")
@@ -452,7 +452,7 @@ async def test_an_interrupt_in_a_shared_commit_ends_the_app():
 
 def with_timeout(seconds):
     async def step(given):
-        SLOT.get().choose({"timeout": seconds})
+        CURRENT_WORKER.get().set_options({"timeout": seconds})
         await asyncio.sleep(20)
 
     return step
@@ -500,7 +500,7 @@ async def test_the_drain_cancels_every_late_handler_until_it_ends(kind, caplog):
         await until(1)
         await scene.rig.drain(3)
     assert (scene.begun, scene.cancelled, elapsed()) == ("a1@0 1@0 2@0 3@0", "1@4 2@5 3@7", 7)
-    assert (len(scene.ended), scene.errors, scene.pump.stuck) == (1, [], False)
+    assert (len(scene.ended), scene.errors, scene.pump.has_stuck_threads) == (1, [], False)
     assert "left behind" not in caplog.text
     assert "threads" not in caplog.text
 
@@ -519,21 +519,21 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
     names, leave_threads, end, reminders, is_stuck, caplog
 ):
     async def as_in_a_thread(given):
-        SLOT.get().begin(in_thread=True)
+        CURRENT_WORKER.get().start_clock(in_thread=True)
         await stubborn(40)(given)
 
     async with playing(names, {"1": stubborn(50), "2": as_in_a_thread}, workers=2) as scene:
         await until(1)
         if leave_threads:
-            scene.pool.leave_threads_after = now() + leave_threads
+            scene.pool.abandon_threads_after = now() + leave_threads
         scene.pool.abandon()
         await scene.pool.end(now() + 3)
         assert end <= elapsed() <= end + 1
-        assert scene.pump.stuck is is_stuck
+        assert scene.pump.has_stuck_threads is is_stuck
         assert caplog.text.count("1 handlers do not end") == ("1" in names)
         assert caplog.text.count("cannot be cancelled: messages 2") == reminders
 
-        while scene.pool.slots:
+        while scene.pool.workers:
             await scene.pool.end(now())
         scene.pool.stuck = False
 
@@ -552,7 +552,7 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
 async def test_which_errors_of_a_stopped_handler_count(reasons, error, counts):
     async def stop(given):
         for reason in reasons:
-            SLOT.get().note_stop(reason)
+            CURRENT_WORKER.get().record_stop(reason)
         raise error
 
     async with playing("1", {"1": stop}) as scene:
@@ -562,12 +562,12 @@ async def test_which_errors_of_a_stopped_handler_count(reasons, error, counts):
 
 async def test_an_overdue_thread_is_cancelled_once_and_names_its_place_when_it_is_left(caplog):
     async def as_in_a_thread(given):
-        SLOT.get().begin(in_thread=True)
+        CURRENT_WORKER.get().start_clock(in_thread=True)
         await stubborn(1)(given)
 
     async with playing("1", {"1": as_in_a_thread}, timeout=2) as scene:
         await until(9)
-        [slot] = scene.pool.slots
+        [slot] = scene.pool.workers
         slot.leave_thread(Mock(note="in a query", outcome=lambda message, usual: Drop()))
         await scene.to_the_end()
     assert (scene.cancelled, scene.outcomes(Drop)) == ("1@9", [1])

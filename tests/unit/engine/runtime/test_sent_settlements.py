@@ -59,7 +59,7 @@ async def test_gathering_makes_no_prefetch_and_no_key_slower(monkeypatch, size, 
     messages = prepared(200, keys and (lambda number: f"k{number % keys}"))
     options = {"workers": workers, "ordered": keys is not None}
     gathering = await seconds_for(Window(messages, size, round_trip), 200, **options)
-    monkeypatch.setattr(settler, "MOST_PACE", 0.0)
+    monkeypatch.setattr(settler, "MAX_LINGER_SECONDS", 0.0)
     at_once = await seconds_for(Window(messages, size, round_trip), 200, **options)
     assert gathering == pytest.approx(at_once, abs=0.0002)
 

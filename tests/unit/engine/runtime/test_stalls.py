@@ -11,8 +11,8 @@ import pytest
 from streamfw import App, Backoff, Batch, Limit
 from streamfw.broker import Health, Source
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.engine.runtime.health.stall_evidence import BACKLOG
-from streamfw.engine.runtime.watching.stalls import LOOKS, StallWatch
+from streamfw.engine.runtime.health.stall_evidence import MIN_BACKLOG
+from streamfw.engine.runtime.watching.stalls import CHECKS_PER_TIMEOUT, StallMonitor
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory.tracked import MemoryTrackedMessages
 from streamfw.outbox import Tracked
@@ -50,18 +50,18 @@ def pump_of(app, marks=lambda: ["the same"]):
     return pump
 
 
-async def state_after(pump, looks=LOOKS + 2):
+async def state_after(pump, looks=CHECKS_PER_TIMEOUT + 2):
     """The first look notes the progress, and the second finds the message."""
-    watch = StallWatch(TIMEOUT, lambda: [pump], ())
+    watch = StallMonitor(TIMEOUT, lambda: [pump], ())
     for _ in range(looks):
-        await watch.look(TIMEOUT / LOOKS)
+        await watch.check(TIMEOUT / CHECKS_PER_TIMEOUT)
     return pump.diagnose().state
 
 
 async def test_a_stall_takes_its_time_is_logged_once_and_ends_with_the_first_start(caplog):
     async with (app := app_of(quick)).running():
         pump = pump_of(app)
-        assert await state_after(pump, LOOKS + 1) == "idle"
+        assert await state_after(pump, CHECKS_PER_TIMEOUT + 1) == "idle"
         assert await state_after(pump, 3) == "stalled" and not app.health().ok
         assert caplog.text.count("stalled: nothing has begun for") == 1
         await app.publish("jobs", 1)
@@ -74,17 +74,17 @@ async def test_one_long_pause_between_looks_is_no_stall(is_backlog, earlier_look
     numbers = count()
 
     def marks():
-        return [next(numbers) for _ in range(BACKLOG)] if is_backlog else [20]
+        return [next(numbers) for _ in range(MIN_BACKLOG)] if is_backlog else [20]
 
     async with (app := app_of(quick)).running():
         pump = pump_of(app, marks)
         assert await state_after(pump, earlier_looks) == "idle"
-        watch = StallWatch(TIMEOUT, lambda: [pump], ())
+        watch = StallMonitor(TIMEOUT, lambda: [pump], ())
 
-        await watch.look(TIMEOUT)  # the pause after a slow look
+        await watch.check(TIMEOUT)  # the pause after a slow look
         assert pump.diagnose().state == "idle"
 
-        await watch.look(TIMEOUT)
+        await watch.check(TIMEOUT)
         assert pump.diagnose().state == "stalled"
 
 
@@ -100,7 +100,7 @@ def fails():
 
 
 @pytest.mark.parametrize(
-    ("size", "order", "state"), [(1, None, "idle"), (BACKLOG, None, "stalled"), (BACKLOG, "key", "idle")]
+    ("size", "order", "state"), [(1, None, "idle"), (MIN_BACKLOG, None, "stalled"), (MIN_BACKLOG, "key", "idle")]
 )
 async def test_messages_that_others_take_count_only_as_a_lasting_backlog(size, order, state):
     numbers = count()
@@ -151,9 +151,9 @@ async def test_a_pump_that_keeps_its_messages_stalls_unless_its_source_stands_by
 async def test_messages_behind_a_key_that_no_worker_has_are_a_stall():
     async with (app := app_of(quick, ordered_by="key")).running():
         pump = pump_of(app, list)
-        pump.lanes.table["tea"] = None
+        pump.lanes.active["tea"] = None
         await app.publish("jobs", 1, key="tea")
-        await eventually(lambda: pump.lanes.parked)
+        await eventually(lambda: pump.lanes.parked_count)
         assert await state_after(pump) == "stalled"
 
 
@@ -190,7 +190,7 @@ async def test_an_attempt_after_a_timeout_is_not_merely_busy():
 
 
 async def claims_nothing(limit, max_bytes):
-    return Claimed([], some=False)
+    return Claimed([], found_rows=False)
 
 
 async def test_a_relay_that_gets_no_rows_fails_health(tmp_path):
@@ -208,7 +208,7 @@ async def test_a_relay_that_gets_no_rows_fails_health(tmp_path):
 
 async def test_tracked_messages_that_are_not_sent_fail_health():
     tracked = Tracked("default", ["jobs"], in_memory=True)
-    tracked._send = lambda target: asyncio.Event().wait()
+    tracked._run_sending_loop = lambda target: asyncio.Event().wait()
     app = App(broker="memory://", publish_middleware=[tracked], drain_timeout=0, stall_timeout=0.04)
     async with app.running():
         await app.publish("jobs", 1)

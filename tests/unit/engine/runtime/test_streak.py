@@ -11,7 +11,7 @@ from streamfw.dashboard.problems import problems_of
 from streamfw.dashboard.processes import ProcessWatcher, ThisProcess
 from streamfw.engine.runtime.state import streak
 from streamfw.observe.metrics import collect
-from streamfw.observe.presence import joined
+from streamfw.observe.presence import merge_reports
 from tests.helpers import eventually, pumps_of
 
 WORDS = "every message fails in this process"
@@ -19,7 +19,7 @@ WORDS = "every message fails in this process"
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch):
-    monkeypatch.setattr(streak, "LASTS", 0.0)
+    monkeypatch.setattr(streak, "MIN_SECONDS", 0.0)
 
 
 @asynccontextmanager
@@ -114,7 +114,7 @@ async def test_one_failed_batch_is_one_failure():
 
 
 async def test_a_short_streak_is_not_reported(monkeypatch):
-    monkeypatch.setattr(streak, "LASTS", 600.0)
+    monkeypatch.setattr(streak, "MIN_SECONDS", 600.0)
     async with shop() as app:
         await send(app, *[-1] * 6)
         assert not state(app).fails_all
@@ -141,5 +141,5 @@ async def test_a_process_is_named_only_beside_one_that_succeeds_meanwhile(monkey
         await send(well, *[-1] * 5)
         assert not await named()
 
-    status._show_ill_processes(joined(readings[2], ()), [], lambda: joined(readings[3], ()))
+    status._show_unhealthy_processes(merge_reports(readings[2], ()), [], lambda: merge_reports(readings[3], ()))
     assert "fails every message in process" in capsys.readouterr().out

@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw import App, Backoff, Batch, Message, Publisher
-from streamfw.contracts.slot import Slot
+from streamfw.contracts.slot import WorkerState
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import eventually
 
@@ -18,7 +18,7 @@ def app_with_full_broker():
 @pytest.mark.parametrize("batch", [False, True])
 async def test_a_waiting_publish_uses_no_attempt(batch, monkeypatch):
     monkeypatch.setattr(
-        Slot, "mostly_waited", lambda slot, seconds: slot.expired
+        WorkerState, "timed_out_waiting", lambda slot, seconds: slot.has_timed_out
     )  # a pause of the machine must not decide
     app, attempts = app_with_full_broker(), []
 
@@ -40,7 +40,7 @@ async def test_a_waiting_publish_uses_no_attempt(batch, monkeypatch):
 
 @pytest.mark.parametrize(("seconds", "expired", "expected"), [(6, True, True), (4, True, False), (6, False, False)])
 def test_the_publish_must_have_taken_most_of_the_time(seconds, expired, expected):
-    slot = Slot(None, lambda: 10.0)
+    slot = WorkerState(None, lambda: 10.0)
     if expired:
-        slot.note_stop("timeout")
-    assert slot.mostly_waited(seconds) is expected
+        slot.record_stop("timeout")
+    assert slot.timed_out_waiting(seconds) is expected

@@ -9,11 +9,11 @@ import pytest
 
 from streamfw import Drop
 from streamfw.contracts.administration import RetryingMessage
-from streamfw.contracts.slot import Slot
+from streamfw.contracts.slot import WorkerState
 from streamfw.engine.runtime.waiting import known_retries
 from streamfw.engine.runtime.waiting.known_retries import KnownRetries
 from streamfw.engine.runtime.waiting.lanes import Lanes
-from streamfw.engine.runtime.working.turns import RetryLine
+from streamfw.engine.runtime.working.turns import RetryQueue
 from streamfw.message import EXPIRES, Headers
 from tests.virtual_time import elapsed, now, until
 
@@ -57,21 +57,21 @@ class LanesModel:
 
     def again(self, one):
         assert now() == pytest.approx(self.due[one.message_id], abs=1e-4)
-        assert self.lanes.has_lane(one) == (one.lane is None or self.owns(one))
-        assert self.lanes.has_lane(one)
+        assert self.lanes.pop_has_lane(one) == (one.lane is None or self.owns(one))
+        assert self.lanes.pop_has_lane(one)
         self.waiting.remove(one)
 
     def arrive(self):
         one = self.new(self.chance.choice("abc"))
         if one.lane not in self.owners:
             self.owners[one.lane] = one
-            self.lanes.table[one.lane] = None
+            self.lanes.active[one.lane] = None
         elif self.chance.random() < 0.5:
             self.lanes.park(one.lane, one)
             self.parked.append(one)
         else:
             self.parked[:0] = [one, self.new(one.lane)]
-            self.lanes.put_first(one.lane, self.parked[:2])
+            self.lanes.park_first(one.lane, self.parked[:2])
 
     def wait(self):
         running = [one for one in self.owners.values() if one not in self.waiting]
@@ -79,9 +79,9 @@ class LanesModel:
         seconds = self.chance.uniform(1, 12)
         keeps_lane = one.lane is None or self.chance.random() < 0.7
         is_retry = self.chance.random() < 0.5
-        self.lanes.wait(one, seconds, keeps_lane, is_retry)
+        self.lanes.delay(one, seconds, keeps_lane, is_retry)
         if not keeps_lane:
-            assert self.lanes.reopen([one]) == self.end([one])
+            assert self.lanes.free_lanes([one]) == self.end([one])
         self.waiting.append(one)
         self.due[one.message_id] = now() + seconds
         self.retries = [other for other in self.retries if other is not one] + [one] * is_retry
@@ -92,11 +92,11 @@ class LanesModel:
     def hurry(self):
         for one in self.some():
             self.due[one.message_id] = now()
-            assert [self.lanes.now(one), self.lanes.now(one)] == [True, False]
+            assert [self.lanes.end_delay(one), self.lanes.end_delay(one)] == [True, False]
 
     def cancel(self):
         gone = self.some()
-        assert self.lanes.cancel(gone.__contains__) == (gone, self.end(gone))
+        assert self.lanes.cancel_delays(gone.__contains__) == (gone, self.end(gone))
 
     def take(self):
         assert self.lanes.take_parked() == [other for one in self.owners.values() for other in self.behind(one)]
@@ -106,7 +106,7 @@ class LanesModel:
             one.lost = self.chance.random() < 0.3
         taken = [one for one in wanted if not one.lost]
         expected = [(one, self.pause(one) or 77, self.owns(one)) for one in taken]
-        assert self.lanes.take_waiting(wanted.__contains__, lambda one: 77) == expected
+        assert self.lanes.take_delayed(wanted.__contains__, lambda one: 77) == expected
         self.end(taken)
 
     def compare(self):
@@ -114,20 +114,24 @@ class LanesModel:
         held = Counter()
         for one in self.waiting:
             held[one.key or one.message_id] += 1 + len(self.behind(one))
-            assert lanes.pause_left(one) == self.pause(one)
+            assert lanes.delay_left(one) == self.pause(one)
             assert self.due[one.message_id] > now()
         queues = [self.behind(one) for one in self.owners.values() if one not in self.waiting]
-        assert (lanes.held, lanes.parked, lanes.behind) == (held.total(), len(self.parked), sum(map(len, queues)))
-        assert list(lanes.first_behind()) == next(filter(None, queues), [])
-        assert lanes.table.keys() == self.owners.keys()
-        assert lanes.waiting == {one.lane for one in self.waiting if self.owns(one)}
-        assert lanes.waiting_for_timers(True) == list(lanes.with_timers().values()) == self.waiting
-        assert lanes.waiting_for_timers(False) == [one for one in self.waiting if one not in self.retries]
+        assert (lanes.held, lanes.parked_count, lanes.parked_behind_running) == (
+            held.total(),
+            len(self.parked),
+            sum(map(len, queues)),
+        )
+        assert list(lanes.first_parked_queue()) == next(filter(None, queues), [])
+        assert lanes.active.keys() == self.owners.keys()
+        assert lanes.delayed_lanes == {one.lane for one in self.waiting if self.owns(one)}
+        assert lanes.delayed_deliveries(True) == list(lanes.delayed_by_id().values()) == self.waiting
+        assert lanes.delayed_deliveries(False) == [one for one in self.waiting if one not in self.retries]
         if held:
-            one, count = lanes.largest_wait()
+            one, count = lanes.most_held_key()
             assert count == held[one.key or one.message_id] == max(held.values())
         else:
-            assert lanes.largest_wait() is None
+            assert lanes.most_held_key() is None
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -146,7 +150,7 @@ async def test_lanes_against_a_model(seed):
 async def test_an_early_timer_does_not_shorten_a_pause():
     times = []
     lag = 0
-    Lanes(lambda one: times.append(elapsed()), lambda: now() - lag).wait(message("1"), 5)
+    Lanes(lambda one: times.append(elapsed()), lambda: now() - lag).delay(message("1"), 5)
     lag = 2
     await until(9)
     assert times == [7]
@@ -156,7 +160,7 @@ async def test_an_early_timer_does_not_shorten_a_pause():
 async def pool():
     """A pool without workers. A message of the key ``x`` runs."""
     async with playing(start=False, expired=Drop, alone=False) as scene:
-        scene.pool.lanes.table["x"] = None
+        scene.pool.lanes.active["x"] = None
         yield scene.pool
 
 
@@ -170,18 +174,18 @@ async def pool():
     ],
 )
 async def test_a_failure_in_the_line_of_retries_gives_the_backlog_a_turn(pool, line, backlog, ready, is_owed):
-    turns = RetryLine(pool, pool.lanes)
-    pool.arrive(messages(backlog))
+    turns = RetryQueue(pool, pool.lanes)
+    pool.enqueue(messages(backlog))
     for name in line.split():
-        turns.join(message(name, has_turn=True))
-    turns.failed_again()
-    assert turns.is_owed is is_owed
-    turns.join(message("9", has_turn=True))
+        turns.append(message(name, has_turn=True))
+    turns.record_failure()
+    assert turns.needs_backlog_message is is_owed
+    turns.append(message("9", has_turn=True))
     assert names_of(pool.ready) == ready
     if is_owed:
-        pool.arrive(messages("7 8"))
-        turns.fetched()
-        assert (names_of(pool.ready), turns.is_owed) == ("a1 1 9 7 a2 x1 8", False)
+        pool.enqueue(messages("7 8"))
+        turns.admit_fetched()
+        assert (names_of(pool.ready), turns.needs_backlog_message) == ("a1 1 9 7 a2 x1 8", False)
 
 
 async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(pool):
@@ -193,42 +197,42 @@ async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(pool):
             return super().__getitem__(place)
 
     pool.ready = Ready(message(str(number), has_turn=True) for number in range(1000))
-    turns = RetryLine(pool, pool.lanes)
+    turns = RetryQueue(pool, pool.lanes)
     for _ in range(5):
-        turns.failed_again()
+        turns.record_failure()
     for name in "abcde":
-        turns.join(message(name, has_turn=True))
+        turns.append(message(name, has_turn=True))
     assert 1000 <= pool.ready.reads < 1100
     pool.ready.clear()
 
 
 async def test_the_line_keeps_its_order_while_workers_and_holds_change_it(pool):
     def join(name, behind=""):
-        turns.join(message(name, has_turn=True), messages(behind))
+        turns.append(message(name, has_turn=True), messages(behind))
         return names_of(pool.ready)
 
-    turns = RetryLine(pool, pool.lanes)
-    pool.arrive(messages("7 8 9"))
+    turns = RetryQueue(pool, pool.lanes)
+    pool.enqueue(messages("7 8 9"))
     assert [join("1"), join("2"), join("a1", "a2")][-1] == "1 2 a1 a2 7 8 9"
     pool.ready.popleft()
     pool.ready.popleft()
     assert join("3") == "a1 3 a2 7 8 9"
-    pool.hold()
-    pool.unhold()
+    pool.pause()
+    pool.resume()
     assert join("4") == "a1 3 4 a2 7 8 9"
-    pool.front(messages("b2"))
+    pool.enqueue_first(messages("b2"))
     assert join("b1") == "b1 b2 a1 3 4 a2 7 8 9"
-    pool.hold(but=among("3 7"))
-    turns.failed_again()
+    pool.pause(but=among("3 7"))
+    turns.record_failure()
     assert join("5") == "3 7"
-    assert names_of(pool.shelf) == "5 b1 b2 a1 4 a2 8 9"
+    assert names_of(pool.paused_buffer) == "5 b1 b2 a1 4 a2 8 9"
 
 
 async def test_a_long_line_admits_the_backlog_a_hundred_times_per_round(pool):
-    turns = RetryLine(pool, pool.lanes)
-    pool.arrive([message(str(number), has_turn=number < 250) for number in range(260)])
+    turns = RetryQueue(pool, pool.lanes)
+    pool.enqueue([message(str(number), has_turn=number < 250) for number in range(260)])
     for _ in range(7):
-        turns.failed_again()
+        turns.record_failure()
     assert sum(one.has_turn for one in pool.ready) == 252
 
 
@@ -241,20 +245,20 @@ async def test_a_long_line_admits_the_backlog_a_hundred_times_per_round(pool):
     ],
 )
 async def test_the_last_messages_are_given_back_with_their_whole_keys(pool, way, ready, stays, taken, left):
-    pool.arrive(messages(ready))
+    pool.enqueue(messages(ready))
     assert (names_of(getattr(pool, way)(4, among(stays))), names_of(pool.ready)) == (taken, left)
 
 
 async def test_a_message_that_returns_in_a_hold_is_not_overtaken(pool):
-    pool.arrive(messages("a2 1 b1 a3 2"))
-    pool.hold(but=among("a2 1 b1"))
-    pool.front(messages("a1 3"))
-    pool.arrive(messages("4"))
-    assert (names_of(pool.ready), names_of(pool.shelf)) == ("1 b1", "a1 3 a2 a3 2 4")
+    pool.enqueue(messages("a2 1 b1 a3 2"))
+    pool.pause(but=among("a2 1 b1"))
+    pool.enqueue_first(messages("a1 3"))
+    pool.enqueue(messages("4"))
+    assert (names_of(pool.ready), names_of(pool.paused_buffer)) == ("1 b1", "a1 3 a2 a3 2 4")
     pool.lanes.park("x", message("x1"))
     pool.abandon()
-    pool.front(messages("5"))
-    assert (list(pool.ready), pool.shelf, pool.lanes.parked) == ([], None, 0)
+    pool.enqueue_first(messages("5"))
+    assert (list(pool.ready), pool.paused_buffer, pool.lanes.parked_count) == ([], None, 0)
 
 
 OBSTACLES = {
@@ -262,7 +266,7 @@ OBSTACLES = {
     "no message": lambda pool: pool.ready.clear(),
     "idle worker": lambda pool: pool.idle.append(None),
     "woken worker": lambda pool: setattr(pool, "_spare", True),
-    "hold": lambda pool: pool.hold(but=among("1")),
+    "hold": lambda pool: pool.pause(but=among("1")),
     "loss": lambda pool: setattr(pool.ready[0], "lost", True),
     "pause": lambda pool: pool.postpone(pool.ready[0], 5),
     "deadline": lambda pool: setattr(pool.ready[0], "raw_headers", Headers({EXPIRES: "5"})),
@@ -271,11 +275,11 @@ OBSTACLES = {
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 async def test_a_commit_reserves_only_a_message_that_will_begin_next(pool, obstacle):
-    slot = Slot(pool, now)
+    slot = WorkerState(pool, now)
     first = message("1", timestamp=time.time())
-    pool.arrive([first])
+    pool.enqueue([first])
     OBSTACLES[obstacle](pool)
-    assert (pool.reserve(slot), slot.holds) == ((first, [first]) if obstacle == "none" else (None, []))
+    assert (pool.reserve(slot), slot.reserved) == ((first, [first]) if obstacle == "none" else (None, []))
 
 
 async def test_pauses_of_due_and_lost_messages_are_forgotten(pool):
@@ -284,7 +288,7 @@ async def test_pauses_of_due_and_lost_messages_are_forgotten(pool):
     pool.postpone(late, 5)
     await until(2)
     pool.postponed.prune()
-    assert [round(pool.postponed.pause_left(one)) for one in (early, late)] == [0, 3]
+    assert [round(pool.postponed.delay_left(one)) for one in (early, late)] == [0, 3]
     late.lost = True
     pool.postponed.prune()
     assert not pool.postponed
@@ -319,7 +323,7 @@ async def test_a_retry_is_known_until_it_is_due_or_fetched():
 
 
 async def test_only_the_latest_retries_are_known(monkeypatch):
-    monkeypatch.setattr(known_retries, "MOST_RETRIES", 2)
+    monkeypatch.setattr(known_retries, "MAX_KNOWN_RETRIES", 2)
     retries = KnownRetries(now)
     for one in messages("1 2 1 3"):
         retries.add(one, 2, HOUR, False)
@@ -332,14 +336,14 @@ async def test_the_list_of_the_broker_ends_only_retries_that_it_must_have(comple
         return RetryingMessage(name="orders", body=b"", message_id=name, attempt=attempt, due=time.time() + 2 * HOUR)
 
     retries = KnownRetries(now)
-    assert not retries.has_forgotten
+    assert not retries.has_dropped_missing
     for one in messages("1 2 3 4 5"):
         retries.add(one, 2, HOUR, False)
-    retries.take_over([stored("1", 2), stored("5", 3), stored("6", 2)], False, [])
+    retries.merge_stored([stored("1", 2), stored("5", 3), stored("6", 2)], False, [])
     assert [(one[2], one[4]) for one in listed(retries)] == [(2, 1)] * 4 + [(3, 2), (2, 2)]
 
-    expected = retries.in_broker(here=messages("3"))
+    expected = retries.expected_in_broker(in_process=messages("3"))
     retries.add(message("4"), 3, HOUR, False)
     for has_forgotten in (True, False):
-        retries.take_over([stored("5", 3)], complete, expected)
-        assert (names_of(retries.waiting()), retries.has_forgotten) == (left, has_forgotten)
+        retries.merge_stored([stored("5", 3)], complete, expected)
+        assert (names_of(retries.waiting()), retries.has_dropped_missing) == (left, has_forgotten)

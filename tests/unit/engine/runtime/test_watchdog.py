@@ -115,7 +115,7 @@ async def test_what_is_no_worker_is_named_as_what_it_is(
 
     async with App(waits, watchdog=THRESHOLD).running() as app:
         await app.publish("orders", Order(1), message_id="m1")
-        await eventually(lambda: pumps_of(app)[0].worker_pool.running == 1)
+        await eventually(lambda: pumps_of(app)[0].worker_pool.busy_workers == 1)
 
         async def mine() -> None:
             hold_up(reports)

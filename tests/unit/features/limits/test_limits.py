@@ -74,8 +74,8 @@ async def test_at_most_so_many_of_a_key_and_others_do_not_wait() -> None:
 
 async def test_at_most_so_many_begin_in_some_time(monkeypatch) -> None:
     begun: list[float] = []
-    admitted, begin = [], Gate.begin  # a handler's own reading of the clock may be late
-    monkeypatch.setattr(Gate, "begin", lambda gate, now: (admitted.append(now), begin(gate, now)))
+    admitted, begin = [], Gate.record_start  # a handler's own reading of the clock may be late
+    monkeypatch.setattr(Gate, "record_start", lambda gate, now: (admitted.append(now), begin(gate, now)))
 
     @subscriber("jobs", workers=10, limit=Limit(5, per=0.2))
     async def work(number: int) -> None:

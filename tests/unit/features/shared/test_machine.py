@@ -11,21 +11,21 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from streamfw.contracts.logs import Scan, packed
+from streamfw.contracts.logs import Scan, pack_int64s
 from streamfw.errors import BrokerRefused
 from streamfw.features.shared import snapshots
-from streamfw.features.shared.backlog import Limits
-from streamfw.features.shared.machine import Machine
+from streamfw.features.shared.backlog import GroupLimits
+from streamfw.features.shared.machine import StateMachine
 from streamfw.features.shared.requests import (
     Claim,
     Extend,
     Finish,
-    Note,
+    JournalRow,
     Refill,
     Renew,
     Return,
-    Row,
     Seek,
+    SetAttempts,
     Trim,
     decode_row,
     encode_row,
@@ -34,12 +34,12 @@ from streamfw.features.shared.requests import (
 
 
 def do(machine, request, at=0):
-    return machine.apply(at, Row(1, 0, 0, [request]))[0]
+    return machine.apply(at, JournalRow(1, 0, 0, [request]))[0]
 
 
 def scan(machine, keys, partition=0):
-    first = machine.backlog.position(partition)
-    do(machine, Scan(first, first + len(keys), packed(key << 15 | partition for key in keys)))
+    first = machine.backlog.scan_position(partition)
+    do(machine, Scan(first, first + len(keys), pack_int64s(key << 15 | partition for key in keys)))
 
 
 @dataclass
@@ -58,14 +58,14 @@ class Trial:
 
     def __init__(self, seed):
         self.random = random.Random(seed)
-        self.run, limits = self.random.choice([0, 1, 3]), Limits(share=self.random.choice([2, 5, 1000]))
-        self.machine, self.twin = Machine(limits), Machine(limits)
+        self.run, limits = self.random.choice([0, 1, 3]), GroupLimits(share=self.random.choice([2, 5, 1000]))
+        self.machine, self.twin = StateMachine(limits), StateMachine(limits)
         self.log, self.open, self.receipts, self.rows, self.scans = {}, {}, [(1, 0)], [], []
         self.ends, self.starts = {0: 0, 1: 1 << 48}, {0: 0, 1: 1 << 48}
         self.now, self.claims = 0, 1
 
     def do(self, request):
-        self.rows.append((self.now, data := encode_row(Row(1, 0, 0, [request]))))
+        self.rows.append((self.now, data := encode_row(JournalRow(1, 0, 0, [request]))))
         result = self.machine.apply(self.now, decode_row(data))
         assert self.twin.apply(self.now, decode_row(data)) == result
         return result[0]
@@ -80,10 +80,10 @@ class Trial:
         return self.run and key >> 15
 
     def index(self, partition):
-        first, end = self.machine.backlog.position(partition), self.ends[partition]
+        first, end = self.machine.backlog.scan_position(partition), self.ends[partition]
         first = max(partition << 48, first - self.random.randrange(3))
         found = [a for a in self.log if first <= a < end]
-        self.scans.append(Scan(first, end, packed(map(self.log.get, found)), packed(found)))
+        self.scans.append(Scan(first, end, pack_int64s(map(self.log.get, found)), pack_int64s(found)))
         self.do(self.scans[-1])
 
     def publish(self):
@@ -106,7 +106,7 @@ class Trial:
 
     def claim(self):
         backlog = self.machine.backlog
-        while hungry := [one.first for name, one in backlog.parked.items() if backlog.room(name)]:
+        while hungry := [one.first for name, one in backlog.parked.items() if backlog.key_capacity(name)]:
             first, end = hungry[0], min(hungry[0] + 6, self.ends[hungry[0] >> 48])
             found = {name: [a for a in range(first, end) if self.log.get(a) == name] for name in backlog.parked}
             self.scans.append(Refill(first, end, found))
@@ -181,7 +181,7 @@ class Trial:
 
     def note(self):
         claim, (address, *_) = self.some()
-        self.do(Note(claim, address, 7, 0))
+        self.do(SetAttempts(claim, address, 7, 0))
         for entry in self.mine(claim, [address]).values():
             entry.attempts = 7
 
@@ -224,12 +224,14 @@ def test_it_agrees_with_the_model(seeds):
             trial.finish()
         trial.claim()
         machine, backlog = trial.machine, trial.machine.backlog
-        assert not any([machine.leases, machine.tried, backlog.keys, backlog.parked, backlog.ring, backlog.waiting])
+        assert not any(
+            [machine.leases, machine.tried, backlog.keys, backlog.parked, backlog.ready_keys, backlog.waiting]
+        )
 
 
 @pytest.mark.parametrize("limit", [1, 2, 4, 10, 100])
 def test_keys_of_all_partitions_get_equal_shares(limit):
-    machine, got = Machine(), Counter()
+    machine, got = StateMachine(), Counter()
     scan(machine, [1] * 5000 + [0] * 5000)
     scan(machine, [2] * 5000, partition=1)
     for claim in range(1, 31):
@@ -240,14 +242,14 @@ def test_keys_of_all_partitions_get_equal_shares(limit):
 
 
 def test_a_greedy_claim_empties_one_key_after_another():
-    machine = Machine()
+    machine = StateMachine()
     scan(machine, [1, 2, 1, 2, 1, 3])
     assert do(machine, Claim(1, 4, 9, run=10, greedy=True)).addresses == [0, 2, 4, 1]
     assert do(machine, Claim(2, 4, 9, run=10, greedy=True)).addresses == [5]
 
 
 def test_an_ordered_claim_waits_for_an_unordered_one():
-    machine = Machine()
+    machine = StateMachine()
     scan(machine, [1, 1])
     do(machine, Claim(1, 1, 9))
     assert do(machine, Claim(2, 1, 9, run=1)).addresses == []
@@ -256,7 +258,7 @@ def test_an_ordered_claim_waits_for_an_unordered_one():
 
 
 def test_only_the_holder_of_all_leased_messages_continues_a_key():
-    machine = Machine()
+    machine = StateMachine()
     scan(machine, [1] * 9)
     do(machine, Claim(1, 2, 9, run=4))
 
@@ -273,19 +275,19 @@ def test_only_the_holder_of_all_leased_messages_continues_a_key():
 
 
 def test_limits_pause_claims_and_scans():
-    machine = Machine(Limits(keys=2, leased=5, leased_per_key=3))
+    machine = StateMachine(GroupLimits(keys=2, leased=5, leased_per_key=3))
     scan(machine, [1] * 9)
     assert do(machine, Claim(1, 9, 9)).addresses == [0, 1, 2]
     scan(machine, [2] * 9)
     assert do(machine, Claim(2, 9, 9)).addresses == [9, 10]
     scan(machine, [3])
-    assert (machine.ready, machine.backlog.position(0)) == (False, 18)
+    assert (machine.has_claimable, machine.backlog.scan_position(0)) == (False, 18)
     do(machine, Finish(1, [0, 1]))
     assert do(machine, Claim(3, 9, 9)).addresses == [11, 3]
 
 
 def test_a_lease_ends_although_the_clock_is_set_back():
-    machine = Machine()
+    machine = StateMachine()
     scan(machine, [1])
     do(machine, Claim(1, 1, 10), at=5000)
     assert do(machine, Claim(2, 1, 10), at=100).addresses == []
@@ -305,7 +307,7 @@ def memory():
 
 @pytest.mark.slow
 def test_bytes_per_message(memory):
-    before, machine = memory(), Machine()
+    before, machine = memory(), StateMachine()
     scan(machine, list(range(1, 101)) * 1200)
     assert memory() - before <= 10 * 120_000
     for claim in range(1200):
@@ -317,7 +319,7 @@ def test_bytes_per_message(memory):
 @pytest.mark.slow
 @pytest.mark.parametrize("flood", [150_000, pytest.param(5_000_000, marks=pytest.mark.repetition)])
 def test_a_flood_costs_no_memory_and_hides_no_key(memory, flood):
-    before, machine, hashes = memory(), Machine(), packed([1 << 15] * 5000)
+    before, machine, hashes = memory(), StateMachine(), pack_int64s([1 << 15] * 5000)
     for first in range(0, flood, 5000):
         do(machine, Scan(first, first + 5000, hashes))
     scan(machine, [2])
@@ -332,7 +334,10 @@ def test_a_request_that_would_stop_replicas_is_refused(wrong):
 
 
 def test_damage_and_newer_versions_are_refused():
-    for read, data in ((snapshots.load, snapshots.dump(Machine())), (decode_row, encode_row(Row(1, 0, 0, [])))):
+    for read, data in (
+        (snapshots.load, snapshots.dump(StateMachine())),
+        (decode_row, encode_row(JournalRow(1, 0, 0, []))),
+    ):
         with pytest.raises(ValueError, match="checksum"):
             read(data[:-1] + b"?")
         with pytest.raises(BrokerRefused, match="upgrade streamfw"):

@@ -21,7 +21,7 @@ from streamfw.broker import Health
 from streamfw.component import Component
 from streamfw.errors import ConfigError
 from streamfw.observe.http.reports import report_of
-from streamfw.observe.http.server import address_of
+from streamfw.observe.http.server import parse_address
 from tests.helpers import PATIENCE, eventually_blocking
 from tests.unit.cli_rig import Running, Start, starting
 
@@ -170,12 +170,12 @@ def test_a_port_in_use(start: Start, options: list[str]) -> None:
 
 
 def test_addresses() -> None:
-    assert address_of("8080") == ("127.0.0.1", 8080)
-    assert address_of("0.0.0.0:80") == ("0.0.0.0", 80)
-    assert address_of("[::1]:8080") == ("::1", 8080)
+    assert parse_address("8080") == ("127.0.0.1", 8080)
+    assert parse_address("0.0.0.0:80") == ("0.0.0.0", 80)
+    assert parse_address("[::1]:8080") == ("::1", 8080)
     for wrong in ("localhost", "localhost:", ":x", "127.0.0.1:70000"):
         with pytest.raises(ConfigError, match="an address and a port are needed"):
-            address_of(wrong)
+            parse_address(wrong)
 
 
 async def test_parts_that_need_the_loop_or_raise_do_not_break_the_report():

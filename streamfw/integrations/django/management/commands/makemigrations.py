@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from streamfw.integrations.django.core_commands import LABEL, extended_command
+from streamfw.integrations.django.core_commands import APP_LABEL, extended_command
 
 
 class Command(extended_command("makemigrations")):  # type: ignore[misc]  # Django has no types
-    """Django gives a first migration to each application that is named, even for the admin's model without a table."""
+    """Leaves our application out.
+
+    Django would give it a first migration, even for the admin's model without a table.
+    """
 
     def handle(self, *labels: str, **options: Any) -> object:
-        """See `BaseCommand.handle`."""
-        others = [label for label in labels if label != LABEL]
+        """Run Django's command for the other applications."""
+        others = [label for label in labels if label != APP_LABEL]
         if others or not labels:
             return super().handle(*others, **options)
         if options["verbosity"] >= 1:
             log = self.stderr if options["scriptable"] else self.stdout
-            log.write(f"No changes detected in app '{LABEL}'")
+            log.write(f"No changes detected in app '{APP_LABEL}'")
         return None

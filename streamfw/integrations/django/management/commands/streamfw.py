@@ -12,14 +12,14 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from streamfw.cli import main
-from streamfw.util.program import PROGRAM
+from streamfw.util.program import PROGRAM_VARIABLE
 
 _LOG_LEVELS = {"0": "warning", "1": None, "2": "debug", "3": "debug"}
-_SWITCHES = ("--no-color", "--force-color", "--skip-checks", "--traceback")
+_DJANGO_SWITCHES = ("--no-color", "--force-color", "--skip-checks", "--traceback")
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
-    """Passes all arguments on."""
+    """Passes all arguments on to the command line of streamfw."""
 
     help = "Run message handlers, and look after their queues: the same as `streamfw`."
 
@@ -28,57 +28,64 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
         parser.add_argument("args", nargs=REMAINDER)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """See `BaseCommand.run_from_argv`."""
+        """Translate Django's common options into environment variables, and run streamfw with the other arguments."""
         # Worker processes import the app, too, and they know only the working directory.
         project = os.path.dirname(os.path.abspath(argv[0]))
-        of_django, ours = _divided(argv[2:])
-        paths = of_django.get("--pythonpath"), project, *os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        django_options, arguments = _split_django_options(argv[2:])
+        paths = django_options.get("--pythonpath"), project, *os.environ.get("PYTHONPATH", "").split(os.pathsep)
         # Each only once, because a process that replaces itself comes here again.
         os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, paths)))
-        verbosity = of_django.get("--verbosity", "1")
+        verbosity = django_options.get("--verbosity", "1")
         if verbosity not in _LOG_LEVELS:
             sys.exit(f"--verbosity must be 0, 1, 2 or 3, not {verbosity!r}")
         if level := _LOG_LEVELS[verbosity]:
             os.environ["STREAMFW_LOG_LEVEL"] = level
-        if "--no-color" in of_django:
+        if "--no-color" in django_options:
             os.environ["NO_COLOR"] = "1"
-        if "--force-color" in of_django:
+        if "--force-color" in django_options:
             os.environ["FORCE_COLOR"] = "1"
         script = ["python", argv[0]] if argv[0].endswith(".py") else [argv[0]]
         if argv[0].endswith("__main__.py"):
             script = ["python", "-m", "django"]
-        options = [f"{name}={of_django[name]}" for name in ("--settings", "--pythonpath") if name in of_django]
-        os.environ[PROGRAM] = shlex.join([*script, "streamfw", *options])
-        main(ours)
+        options = [
+            f"{name}={django_options[name]}" for name in ("--settings", "--pythonpath") if name in django_options
+        ]
+        os.environ[PROGRAM_VARIABLE] = shlex.join([*script, "streamfw", *options])
+        main(arguments)
 
     def handle(self, *args: str, **options: Any) -> None:
-        """Called by `django.core.management.call_command`. Raises `CommandError` instead of ending the process."""
+        """Run streamfw for `django.core.management.call_command`.
+
+        Raises `CommandError` instead of ending the process.
+        """
         for stream in (self.stdout, self.stderr):
             stream.ending = ""
             stream.style_func = None
         try:
             with redirect_stdout(self.stdout), redirect_stderr(self.stderr):
                 main(args)
-        except SystemExit as end:
-            if end.code:
-                raise CommandError(f"streamfw has ended with exit code {end.code}", returncode=end.code) from None
+        except SystemExit as system_exit:
+            if system_exit.code:
+                raise CommandError(
+                    f"streamfw has ended with exit code {system_exit.code}", returncode=system_exit.code
+                ) from None
 
 
-def _divided(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
+def _split_django_options(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
     """Return the options that every command of Django has, and the other arguments."""
-    of_django: dict[str, str] = {}
-    ours: list[str] = []
+    django_options: dict[str, str] = {}
+    other_arguments: list[str] = []
     words = iter(arguments)
     for word in words:
         name, equals, value = word.partition("=")
         if word == "--":
-            ours += [word, *words]
-        elif word in _SWITCHES:
-            of_django[word] = ""
+            other_arguments += [word, *words]
+        elif word in _DJANGO_SWITCHES:
+            django_options[word] = ""
         elif word in ("-v", "-v0", "-v1", "-v2", "-v3"):
-            of_django["--verbosity"] = word[2:] or next(words, "")
+            django_options["--verbosity"] = word[2:] or next(words, "")
         elif name in ("--settings", "--pythonpath", "--verbosity"):
-            of_django[name] = value if equals else next(words, "")
+            django_options[name] = value if equals else next(words, "")
         else:
-            ours.append(word)
-    return of_django, ours
+            other_arguments.append(word)
+    return django_options, other_arguments

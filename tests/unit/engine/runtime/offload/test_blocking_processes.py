@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from streamfw import App, Batch, Message, Next, Router, subscriber
-from streamfw.engine.runtime.offload.processes import Processes
+from streamfw.engine.runtime.offload.processes import ProcessPool
 from streamfw.errors import BuildError
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of
@@ -54,7 +54,7 @@ class Finished:
         return self.got
 
 
-def pool(app: App) -> Processes:
+def pool(app: App) -> ProcessPool:
     processes = app.build().offload.processes
     assert processes is not None
     return processes
@@ -418,7 +418,7 @@ async def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(
 async def test_an_error_in_the_check_of_children_shows_in_health(monkeypatch: pytest.MonkeyPatch) -> None:
     async with App(handlers.variables, Finished().handler).running() as app:
         for child in pool(app)._children:
-            monkeypatch.setattr(child, "look", lambda: 1 / 0)
+            monkeypatch.setattr(child, "check_alive", lambda: 1 / 0)
         await eventually(lambda: "checking child processes failed" in str(app.health()))
         monkeypatch.undo()
         await eventually(lambda: app.health().ok)

@@ -205,7 +205,7 @@ async def test_middleware_is_around_it_and_gives_it_its_context() -> None:
         for number in range(3):
             await app.publish("orders", Order(number), message_id=f"m{number}")
         await eventually(lambda: len(seen) == 6)
-        assert not pumps_of(app)[0].worker_pool.isolated, "nothing leaks from a thread"
+        assert not pumps_of(app)[0].worker_pool.isolates_contexts, "nothing leaks from a thread"
     assert seen == [f"tenant of m{number}" for number in range(3) for _ in range(2)]
 
 
@@ -360,7 +360,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
         await app.publish("slow", Order(1))
         await eventually(first.is_set)
         await app.publish("quick", Order(1))
-        await eventually(lambda: pumps_of(app)[1].worker_pool.running == 1)
+        await eventually(lambda: pumps_of(app)[1].worker_pool.busy_workers == 1)
         await app.publish("clock", Order(1))
         await eventually(lambda: pumps_of(app)[2].counters.dead == 1)  # a timeout like the other's has passed
         assert not done.is_set()
@@ -372,7 +372,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
 async def test_a_drain_waits_for_a_thread_and_settles_what_it_did(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker_pool, "GRACE", 0.05)
+    monkeypatch.setattr(worker_pool, "GRACE_SECONDS", 0.05)
     go, runs = threading.Event(), threading.Event()
     handled: list[int] = []
 
@@ -428,7 +428,7 @@ async def test_a_drain_calls_off_what_no_thread_has_begun() -> None:
         taken = object()
         threads._limited.limiter.acquire_on_behalf_of_nowait(taken)
         await app.publish("orders", Order(1))
-        await eventually(lambda: pumps_of(app)[0].worker_pool.running == 1)
+        await eventually(lambda: pumps_of(app)[0].worker_pool.busy_workers == 1)
         asyncio.get_running_loop().call_later(0.5, go.set)
     assert handled == []
     async with app.running():
@@ -437,7 +437,7 @@ async def test_a_drain_calls_off_what_no_thread_has_begun() -> None:
 
 async def test_a_drain_that_may_leave_threads_keeps_their_deliveries(monkeypatch: pytest.MonkeyPatch) -> None:
     """What `App.run` does: the process is about to end, and its source stays open until then."""
-    monkeypatch.setattr(worker_pool, "GRACE", 0.05)
+    monkeypatch.setattr(worker_pool, "GRACE_SECONDS", 0.05)
     go = threading.Event()
 
     def handle(order: Order) -> None:
@@ -449,11 +449,11 @@ async def test_a_drain_that_may_leave_threads_keeps_their_deliveries(monkeypatch
         await eventually(lambda: len(source.ended) == 3)
         rig.drained = True
         await rig.pump.drain(asyncio.get_running_loop().time() + 0.05, leave_threads=True)
-        assert rig.pump.stuck
+        assert rig.pump.has_stuck_threads
         assert "close" not in source.calls
         assert [one.position for one in source.out.values()] == [0]
         go.set()  # the test ends well: the app would have ended the process
-        await eventually(lambda: not rig.pump.worker_pool.slots)
+        await eventually(lambda: not rig.pump.worker_pool.workers)
         await _end_threads(app)
         await source.close()
 

@@ -13,7 +13,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.engine.runtime.offload import kept_threads
-from streamfw.engine.runtime.offload.kept_threads import KeptThreads
+from streamfw.engine.runtime.offload.kept_threads import ReusedThreads
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import eventually
 
@@ -38,7 +38,7 @@ async def test_a_backlog_asks_anyio_once_and_each_call_has_its_own_context(monke
         NUMBER.set(number)
         seen.append((inherited, anyio.from_thread.run(in_loop)))
 
-    monkeypatch.setattr(kept_threads, "_LINGER", FOR_EVER)
+    monkeypatch.setattr(kept_threads, "_LINGER_SECONDS", FOR_EVER)
     monkeypatch.setattr(kept_threads, "run_sync", counted)
     app, before = App(handle, brokers={"default": MemoryBroker("memory://")}), asyncio.all_tasks()
     async with app.running():
@@ -52,21 +52,21 @@ async def test_a_backlog_asks_anyio_once_and_each_call_has_its_own_context(monke
 async def test_a_call_that_meets_a_thread_which_gives_up_runs_once_in_that_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(kept_threads, "_LINGER", 0.0)
-    threads, used = KeptThreads(40), list[threading.Thread]()
+    monkeypatch.setattr(kept_threads, "_LINGER_SECONDS", 0.0)
+    threads, used = ReusedThreads(40), list[threading.Thread]()
     for _ in range(200):
-        await threads.start(lambda: used.append(threading.current_thread())).ended
+        await threads.start(lambda: used.append(threading.current_thread())).call_done
     await threads.close()
     assert used == used[:1] * 200
 
 
 async def test_no_thread_is_kept_from_a_call_that_waits_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kept_threads, "_LINGER", FOR_EVER)
-    threads, ran = KeptThreads(1), list[bool]()
+    monkeypatch.setattr(kept_threads, "_LINGER_SECONDS", FOR_EVER)
+    threads, ran = ReusedThreads(1), list[bool]()
     for _ in range(3):
         threads.start(lambda: ran.append(True))
     try:
-        await eventually(lambda: len(ran) == 3 and not threads.all)
+        await eventually(lambda: len(ran) == 3 and not threads.running)
     finally:
         await threads.close()
 
@@ -77,11 +77,11 @@ async def test_a_thread_that_cannot_start_fails_the_call(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(kept_threads, "run_sync", refuse)
     with pytest.raises(RuntimeError, match="can't start new thread"):
-        await KeptThreads(1).start(print).ended
+        await ReusedThreads(1).start(print).call_done
 
 
 async def test_a_waiter_ends_in_the_turn_of_its_call_and_can_be_cancelled() -> None:
-    threads, go_on = KeptThreads(40), threading.Event()
+    threads, go_on = ReusedThreads(40), threading.Event()
 
     def work() -> None:
         go_on.wait()
@@ -89,10 +89,10 @@ async def test_a_waiter_ends_in_the_turn_of_its_call_and_can_be_cancelled() -> N
     thread = threads.start(work)
     thread.waiter().cancel()
     go_on.set()
-    await thread.ended
+    await thread.call_done
     thread = threads.start(work)
     waiter = thread.waiter()
-    await thread.ended
+    await thread.call_done
     assert waiter.done()
     await threads.close()
 
@@ -102,9 +102,9 @@ async def test_a_waiter_ends_if_no_thread_can_start(monkeypatch: pytest.MonkeyPa
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(kept_threads, "run_sync", refuse)
-    thread = KeptThreads(1).start(print)
+    thread = ReusedThreads(1).start(print)
     await thread.waiter()
-    assert isinstance(thread.ended.exception(), RuntimeError)
+    assert isinstance(thread.call_done.exception(), RuntimeError)
 
 
 async def test_the_end_of_the_loop_does_not_wait_for_a_call() -> None:
@@ -115,10 +115,10 @@ async def test_the_end_of_the_loop_does_not_wait_for_a_call() -> None:
         began.set()
         go_on.wait()
 
-    thread = KeptThreads(1).start(work)
+    thread = ReusedThreads(1).start(work)
     try:
         await eventually(began.is_set)
         thread.driver.cancel()
-        await eventually(thread.ended.cancelled)
+        await eventually(thread.call_done.cancelled)
     finally:
         go_on.set()

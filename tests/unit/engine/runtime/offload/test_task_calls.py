@@ -15,7 +15,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from streamfw.engine.runtime.offload.task_calls import TaskCall, _raise_if_still_in
-from streamfw.util.waiting import run_here
+from streamfw.util.waiting import run_in_this_thread
 from tests.helpers import PATIENCE, eventually_blocking
 
 
@@ -24,7 +24,7 @@ async def awaited(block):
 
 
 def in_streamfw(block):
-    run_here(awaited(block), needs_loop=False)
+    run_in_this_thread(awaited(block), needs_loop=False)
 
 
 def in_logging(block):
