@@ -40,9 +40,8 @@ from streamfw_kafka.admin.group_status import (
 from streamfw_kafka.admin.groups import MovedOffset, forget_group, seek_group, suggest_groups
 from streamfw_kafka.admin.mirrors import MIRROR_SUFFIX
 from streamfw_kafka.admin.queues import mark_hidden_queues, read_queues, read_waiting
-from streamfw_kafka.consume.broadcasts import BroadcastSource
 from streamfw_kafka.consume.joining import GroupJoiner
-from streamfw_kafka.consume.replies import ReplySource
+from streamfw_kafka.consume.replies import BroadcastSource, ReplySource
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.stored_retries import read_retries
 from streamfw_kafka.consume.transactions import TransactionalProducers

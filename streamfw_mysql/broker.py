@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -24,11 +24,24 @@ from .catalog import read_publisher_layout
 from .connection import MySqlConnection
 from .database import SHARED_SESSIONS, MySqlDatabase
 from .dialect import MySqlDialect
-from .differences import differences
 from .queue import Queue
 from .rowlock import max_open_claims, uses_row_locks
 from .schema import apply_migrations, missing_steps
 from .settings import DRIVERS, Form, Settings, SslMode, parse_settings
+
+
+def differences(subscription: Subscription, capabilities: Capabilities) -> Iterator[tuple[str, str]]:
+    """Yield the ways in which MySQL differs from the usual broker, beyond the promises: each a subject and a phrase."""
+    yield "names", "380 bytes"
+    yield "new messages", "reach other processes at their next poll (0.25 s)"
+    if capabilities.settlement == "grouped":  # row locks
+        yield "a killed process", "frees its messages at once, except those that got a lease after a second"
+    if subscription.transactional and not subscription.elsewhere:
+        yield (
+            "the broker's transaction",
+            "the handler writes to the broker's database, so the handler's tables must be there and use InnoDB; "
+            "DDL is refused",
+        )
 
 
 class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 from urllib.parse import quote
@@ -25,12 +25,23 @@ from streamfw.contracts.store.transactions import CallerTransactions
 
 from .callers import CallerTransaction
 from .connection import MIGRATIONS, POLL, SqliteConnection, missing_statements
-from .differences import _differences
 from .errors import translated
 from .location import location_warnings
 from .own_tables import read_layout
 from .session import SqliteDialect, perform
 from .settings import DRIVERS, Synchronous, parse_settings
+
+
+def _differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
+    """Yield how SQLite differs from the usual broker, beyond the promises, as pairs of a subject and a phrase."""
+    yield "processes", "any number, on one machine"
+    yield "new messages", "reach other processes within 50 ms"
+    if subscription.transactional and not subscription.elsewhere:
+        yield (
+            "the broker's transaction",
+            "the handler writes to the broker's database, so the handler's tables must be there; handlers run one "
+            "after another, and all other writes wait",
+        )
 
 
 class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):

@@ -11,9 +11,10 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from streamfw.broker import Health
 from streamfw.component import Component
@@ -22,16 +23,58 @@ from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.runtime.health.owners import owner_health
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.state.plan import PumpCounters
-from streamfw.observe.diagnosis import Diagnosis
+from streamfw.observe.diagnosis import Diagnosis, most_severe
+from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.promises import standing_of
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
 from streamfw.util.program import program_name
 
 from .run import AppRun
-from .template_totals import _total_of_template
 
 __all__ = ["snapshot_of", "with_template_totals"]
+
+
+def _total_of_template(
+    model: SubscriberSnapshot, snapshots: Sequence[SubscriberSnapshot], subscribers: Sequence[BuiltSubscriber]
+) -> SubscriberSnapshot:
+    """Return `model` with the sums of the `snapshots` of its subscriptions. The counters come from `subscribers`, which
+    has those subscriptions, and the model for the ones that have ended.
+
+    Alerts ignore a paused subscriber. So a paused subscription counts only if all are paused.
+    """
+    working = [snapshot for snapshot in snapshots if snapshot.running and not snapshot.paused]
+    shown = working or [snapshot for snapshot in snapshots if snapshot.paused]
+    diagnosis = most_severe(
+        [snapshot.diagnosis for snapshot in shown] or [Diagnosis("idle", "it has no subscriptions")]
+    )
+    counters = PumpCounters.sum(
+        counters for subscriber in subscribers for counters in (subscriber.earlier, subscriber.pump.counters)
+    )
+    gauges = {name: 0.0 for name, *_ in _GAUGES} | _sum_gauges(snapshot.gauges for snapshot in shown)
+    gauges["workers"] = model.subscription.workers
+    return replace(
+        model,
+        running=True,
+        paused=bool(shown) and not working,
+        health=Health(all(snapshot.health.ok for snapshot in shown)),
+        diagnosis=diagnosis,
+        counters={
+            **asdict(counters),
+            "timeouts": sum(subscriber.pump.worker_pool.timeouts for subscriber in subscribers),
+        },
+        gauges=gauges,
+        source=_sum_gauges(snapshot.source for snapshot in shown),
+    )
+
+
+def _sum_gauges(gauges: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Add up gauges by name. For the age of the oldest message, take the maximum."""
+    total: dict[str, float] = {}
+    for name, value in (item for mapping in gauges for item in mapping.items()):
+        so_far = total.get(name, 0)
+        total[name] = max(so_far, value) if name == "oldest_seconds" else so_far + value
+    return total
 
 
 def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapshot:

@@ -59,7 +59,7 @@ _MODULES: Final = {
     "streamfw_postgres.consume.suspects": "streamfw.brokerkit.suspects streamfw.brokerkit.leases.suspects",
     "streamfw_postgres.schema.history": "streamfw_postgres.history.tables",
     "streamfw_postgres.schema.inbox": "streamfw_postgres.inbox.tables",
-    "streamfw_postgres.schema.schedules": "streamfw_postgres.scheduling.tables",
+    "streamfw_postgres.schema.schedules": "streamfw_postgres.scheduling.store",
     "streamfw_postgres.schema.table_copies": "streamfw_postgres.wal.table_copies",
     "streamfw_postgres.schema.tracked": "streamfw_postgres.outbox.tracked_tables",
     "streamfw_postgres.schema.unique": "streamfw_postgres.unique.tables streamfw_postgres.publish.changes",

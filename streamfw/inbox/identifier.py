@@ -15,11 +15,11 @@ from streamfw.component import UsingSubscriber
 from streamfw.message import Message
 from streamfw.message.delivery import Delivery
 
-from .first_names import FirstNames
 from .identity import MarkScope
 from .names import name_finder, reads_several_names
 from .state import InboxState
 
+_MAX_FIRST_NAMES: Final = 1000  # a routing key may contain an id
 logger = logging.getLogger("streamfw")
 _NO_ID_WARNING: Final = (
     "%s: a message has no id, so the inbox handles it and others like it every time: let the publisher set a message "
@@ -37,6 +37,22 @@ _SHARED_ROUTE_WARNING: Final = (
     "%s: a retry loop returns messages by the exchange and routing key of other events, so after a restart the inbox "
     "can skip one of two events with the same id or key: give the loop a routing key of its own"
 )
+
+
+class FirstNames(set[str | None]):
+    """The names (topics, subjects or routes) under which new messages have reached one subscriber of this process.
+
+    For the sake of release 0.7, a mark also has the name under which its message has returned from a detour. If new
+    messages have that name too, two events with one identity would count as one. So that name is left out once it is in
+    this set.
+
+    No name is ever removed, because a message must keep the mark with which its transaction has begun.
+    """
+
+    def record(self, name: str | None) -> None:
+        """Add the name of a message, unless the set is full."""
+        if len(self) < _MAX_FIRST_NAMES:
+            self.add(name)
 
 
 def message_id(message: Message) -> str:

@@ -6,6 +6,7 @@ A rate limits how many handlers start in a period. A permit is the right to run 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
@@ -23,14 +24,15 @@ from streamfw.contracts.limits import (
 )
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.schema.migrations import current_version
+from streamfw_postgres.schema.migrations import MigrationSeries, current_version
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.schema.reserved import COUNT_DIVIDING_SOURCES_SQL, RESERVE_PERMITS_SQL, RESERVED_PERMITS_VERSION
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.wal.change import LogSource
 
-from .tables import RATES, RESERVE_SQL
+RATES: Final = MigrationSeries.read("rates")  # the table with the handlers that each process has started, or may start
+RESERVE_SQL: Final = "select granted, pause from {schema}.reserve_rates($1, $2, $3::text::jsonb)"
 
 
 class PostgresRates:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import logging
 import ssl
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
@@ -13,9 +14,11 @@ import aiormq
 from aiormq.exceptions import AuthenticationError, IncompatibleProtocolError
 from yarl import URL
 
+from streamfw.brokerkit.refreshing import start_secret_refresh
 from streamfw.brokerkit.secrets import Secret, certificate_alert
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, CloseReason, error_for_close, translate_error
 
 from .connection import ServerConnection
@@ -23,8 +26,27 @@ from .fast_channel import FastConnection, FastSocketFactory
 from .library_channel import LibraryConnection
 from .pamqp_3 import patch_pamqp
 from .quiet_connection import QuietConnection
-from .renewal import keep_secret_fresh
 from .transport import SocketFactory
+
+log = logging.getLogger("streamfw.rabbit")
+
+
+def keep_secret_fresh(connection: ServerConnection, secret: Secret, sent_secret: str, interval: float) -> None:
+    """Send a changed secret to an open connection (``update-secret``), because a token's rights end when it expires.
+
+    See `start_secret_refresh`. A server that refuses the secret closes the connection, and the supervisor reports that.
+    """
+
+    async def send(current: str) -> None:
+        try:
+            await connection.library.update_secret(current, reason="the secret has changed")
+        except DRIVER_ERRORS:
+            raise BrokerClosed(f"the connection to {connection.address} has ended") from None
+
+    trouble = Trouble(log, f"renewing the secret for RabbitMQ at {connection.address}")
+    task = start_secret_refresh(connection.tasks, secret, sent_secret, interval, send, trouble)
+    connection.ended.add_done_callback(lambda _: task.cancel())
+
 
 patch_pamqp()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
+from typing import Final
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.own_tables.letters import copied_row
@@ -22,6 +23,10 @@ from .layout import delete_messages
 from .own_administration import restore_own_row
 from .queues import StandardTable
 
+_SELECT_CLAIMED: Final = """
+select m.message_id, m.message_key, m.attempts, m.created, m.headers
+from streamfw_consumer c join streamfw_message m on m.consumer = c.id
+where c.queue = ? and c.grp = ? and m.token is not null and m.leased_until > ? order by m.priority, m.id limit ?"""
 _MAX_IDS_PER_STATEMENT = 500
 _MESSAGE_COLUMNS = "m.message_id, m.message_key, m.attempts, m.created, m.headers, m.body"
 _FROM_QUEUE = "from streamfw_consumer c join streamfw_message m on m.consumer = c.id where c.queue = ?"
@@ -54,6 +59,18 @@ group by c.id, c.queue, c.grp, c.seen order by c.queue, c.grp"""
 _SELECT_MOST_CRASHED = f"""
 select {_CRASH_COUNT}, m.message_id from streamfw_message m where m.consumer = ? and m.recovered > 0
 order by 1 desc, m.id limit 1"""
+
+
+async def read_claimed(session: Session, name: str, group: str, limit: int) -> list[Message]:
+    """Return the messages of a group that have a valid lease, without their bodies."""
+    return [
+        Message(
+            name=name, body=b"", message_id=message_id, key=key, attempt=attempt, timestamp=created / SECOND,
+            raw_headers=header_column.decode_or_empty(headers),
+        )
+        for message_id, key, attempt, created, headers
+        in await session.rows(_SELECT_CLAIMED, [name, group, await session.now(), limit])
+    ]  # fmt: skip
 
 
 async def read_status(session: Session) -> list[QueueStatus]:

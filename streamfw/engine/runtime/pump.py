@@ -23,8 +23,7 @@ from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
 
 from .control import PumpController
-from .fetching.fetcher import Fetcher
-from .fetching.reopener import SourceReopener
+from .fetching.fetcher import Fetcher, SourceReopener
 from .fetching.surplus import PrefetchRelease
 from .flow import OutcomeDispatcher
 from .health.diagnosis import PumpDiagnoser

@@ -16,20 +16,20 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
-from streamfw.broker import Health
+from streamfw.broker import Connection, Health, Subscription
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.errors import BrokerError
+from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import CONTENT_TYPE, DUE, JOB_HEADER, Headers, Outgoing
 from streamfw.util.clock import wall_time
 
-from .pauses import ScheduleSubscriber, is_paused
 from .runs import record_run
 from .schedule import Schedule
 
@@ -42,6 +42,32 @@ _RULE_CHANGED_WARNING: Final = (
     "each its own App(name=)"
 )
 _HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
+
+
+# A paused schedule publishes no firings, so its pause counts as missed time.
+
+
+class ScheduleSubscriber(Protocol):
+    """The subscriber that handles the firings of a schedule."""
+
+    subscription: Subscription
+
+    def is_paused_anywhere(self) -> bool:
+        """Return whether the subscriber already knows that it is paused."""
+
+
+async def is_paused(schedule: Schedule, subscriber: ScheduleSubscriber, store: Connection) -> bool:
+    """Return whether a firing, or the task that it enqueues, would wait for the end of a pause."""
+    if subscriber.is_paused_anywhere():
+        return True
+    try:  # a subscriber notices a stored pause only after seconds, and that of the task may be in another process
+        stored_pauses = await store.pauses() if isinstance(store, PauseStore) else ()
+    except BrokerRefused:  # `PausePoller` warns of it
+        return False
+    queues = [subscriber.subscription.name]
+    if schedule.task_queue is not None:
+        queues.append(schedule.task_queue())
+    return any(GroupPause(name, subscriber.subscription.group) in stored_pauses for name in queues)
 
 
 class ScheduleEntry(msgspec.Struct, frozen=True):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw.broker import Subscription
-from streamfw.inbox.first_names import FirstNames
+from streamfw.inbox.identifier import FirstNames
 from streamfw.inbox.identity import MarkScope
 from streamfw.inbox.names import name_finder
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message

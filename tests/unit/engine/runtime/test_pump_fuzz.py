@@ -20,7 +20,8 @@ from streamfw.broker import Delivery, Settlement
 from streamfw.engine.runtime import flow
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.engine.runtime import settler as settler_module
-from streamfw.engine.runtime.fetching import fetcher, reopener
+from streamfw.engine.runtime.fetching import fetcher
+from streamfw.engine.runtime.fetching import fetcher as reopener
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.vocabulary.declaration import Batch
 from tests.unit.rig import BARE, NATIVE, FakeDelivery, FakeSource, Rig, away, prepared, pumping, quick

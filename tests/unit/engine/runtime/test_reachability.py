@@ -86,7 +86,7 @@ def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over)
 
 
 async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.fetching.reopener.backoff", lambda attempt: 60.0)
+    monkeypatch.setattr("streamfw.engine.runtime.fetching.fetcher.backoff", lambda attempt: 60.0)
     shared = Reachability()
     one, two = FakeSource(prepared(3)), FakeSource(prepared(3))
     one.fail_fetch(away())
