@@ -22,8 +22,8 @@ import typer
 
 from streamfw import App, Limit, Message, Shared, every, subscriber
 from streamfw.broker import Broker, Exemption, Order, Subscription
-from streamfw.cli.calls import REFUSED, feature_providers
 from streamfw.cli.commands import make_program
+from streamfw.cli.feature_uses import REFUSED, feature_providers
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
 from streamfw.contracts.store.marks import MarkStore

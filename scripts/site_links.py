@@ -39,7 +39,7 @@ TYPES_IN_SIGNATURES = {
         "streamfw.vocabulary.declaration.PublishTarget",
     ],
     "api-subscribers.md": ["streamfw.vocabulary.cases.By"],
-    "api-testing.md": ["streamfw.testing._observations.Who", "streamfw.testing._lent.StateGiven"],
+    "api-testing.md": ["streamfw.testing._observations.Who", "streamfw.testing._app_overrides.StateGiven"],
 }
 # The site has all public members of these classes. Of other classes it has those that the page lists.
 WITH_ALL_MEMBERS = (

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.watch import Step
 from streamfw.errors import BrokerRefused, PublishError, Rejected
-from streamfw.errors.endings import ends_app
+from streamfw.errors.fatal_errors import ends_app
 from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing
 from streamfw.util.contexts import await_in_context

@@ -40,17 +40,17 @@ from streamfw_kafka.admin.group_status import (
 from streamfw_kafka.admin.groups import MovedOffset, forget_group, seek_group, suggest_groups
 from streamfw_kafka.admin.mirrors import MIRROR_SUFFIX
 from streamfw_kafka.admin.queues import mark_hidden_queues, read_queues, read_waiting
-from streamfw_kafka.consume.joining import GroupJoiner
-from streamfw_kafka.consume.replies import BroadcastSource, ReplySource
+from streamfw_kafka.consume.group_joiner import GroupJoiner
+from streamfw_kafka.consume.groupless_sources import BroadcastSource, ReplySource
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.stored_retries import read_retries
 from streamfw_kafka.consume.transactions import TransactionalProducers
-from streamfw_kafka.discarding import GroupRemoval
 from streamfw_kafka.publish.publisher import KafkaPublisher
 
-from .private import CONNECTING, CONSUMING, TRANSACTIONS
+from .group_removal import GroupRemoval
+from .private_parts import CONNECTING, CONSUMING, TRANSACTIONS
 from .settings import Settings
-from .shared.topics import SharedTopics, shared_mistakes
+from .shared.shared_topics import SharedTopics, shared_mistakes
 from .topic import topic_of
 
 CLOSE_TIMEOUT_SECONDS = 5.0  # time for pending publishes to finish

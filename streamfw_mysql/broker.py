@@ -9,17 +9,17 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription, UnitOfWork
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
-from streamfw.brokerkit.own_tables.locked import MAX_CLAIM_SECONDS
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.brokerkit.own_tables.row_locks import MAX_CLAIM_SECONDS
 from streamfw.brokerkit.secrets import Password
 from streamfw.brokerkit.sql.connection import name_mistakes
-from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
 
-from .callers import CallerTransaction
+from .caller_transaction import CallerTransaction
 from .catalog import read_publisher_layout
 from .connection import MySqlConnection
 from .database import SHARED_SESSIONS, MySqlDatabase

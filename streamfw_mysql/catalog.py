@@ -14,7 +14,7 @@ from itertools import dropwhile
 from typing import Final, cast
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables import rules
+from streamfw.brokerkit.own_tables import validation
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.facts import ForeignKeyFacts, IndexFacts, TableFacts
 from streamfw.brokerkit.own_tables.options import WRITTEN_ROLES, QueueTable
@@ -86,7 +86,7 @@ async def read_publisher_layout(session: Session, table: QueueTable, with_indexe
         indexes=await _read_indexes(session, qualified_name) if with_indexes else [],
         references=[ForeignKeyFacts(child_table, bool(blocks_delete)) for child_table, blocks_delete in references],
     )
-    _raise_mistakes(table, rules.column_mistakes(table, facts))
+    _raise_mistakes(table, validation.column_mistakes(table, facts))
     return OwnLayout(dialect, table, ".".join(map(dialect.quoted, qualified_name)), columns, facts)
 
 
@@ -103,10 +103,10 @@ async def read_subscriber_layout(
     assert isinstance(table, QueueTable)
     layout = await read_publisher_layout(session, table, with_indexes=True)
     facts = layout.facts
-    reading = rules.TableSubscription(
-        table, facts, subscription, _create_index_sql(layout, "keys", rules.index_columns(table, True))
+    reading = validation.TableSubscription(
+        table, facts, subscription, _create_index_sql(layout, "keys", validation.index_columns(table, True))
     )
-    mistakes = rules.subscriber_mistakes(reading, log, tolerated=[rules.require_key_index])
+    mistakes = validation.subscriber_mistakes(reading, log, tolerated=[validation.require_key_index])
     _raise_mistakes(table, [*_column_mistakes(layout, database.login.in_utc), *mistakes])
     key_columns = {*table.ids, *next((index.columns for index in facts.indexes if index.name == "PRIMARY"), ())}
     others = [column for name, column in layout.columns.items() if name not in key_columns]
@@ -122,7 +122,7 @@ async def read_subscriber_layout(
         mistakes = await layout.prepare_body(session, ordered, decoder)
     _raise_mistakes(table, mistakes)
     if (index_columns := _missing_index_columns(layout, ordered)) is not None:
-        rules.warn_of_missing_index(table, log, _create_index_sql(layout, "claims", index_columns))
+        validation.warn_of_missing_index(table, log, _create_index_sql(layout, "claims", index_columns))
     for column in (layout.roles[role].facts for role in ("done", "dead") if role in layout.roles):
         if column.is_flag and column.nullable:
             text = "table %r: no index serves claims while the flag %r may be null: make it `not null default 0`"

@@ -9,7 +9,7 @@ import typer
 
 from streamfw.cli.brokers import BrokerKind
 from streamfw.cli.output import AppOption, BrokerUrl, reporting
-from streamfw.cli.typer_help import Program
+from streamfw.cli.typer_program import Program
 
 from . import broker as mysql
 from .connection import MySqlConnection

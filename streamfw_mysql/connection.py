@@ -8,8 +8,8 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.brokerkit.sql.broadcasts import SqlBroadcasts
-from streamfw.brokerkit.sql.inserts import OwnInserts
 from streamfw.brokerkit.sql.migrations import STORE_FORMAT
+from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
@@ -20,8 +20,8 @@ from streamfw.errors import BrokerRefused
 
 from .catalog import read_subscriber_layout
 from .database import MySqlDatabase
-from .private import PYMYSQL
-from .queues import PacketQueues
+from .packet_queues import PacketQueues
+from .private_parts import PYMYSQL
 from .rowlock import MySqlLockSource, uses_row_locks
 from .schema import apply_migrations, missing_steps
 from .settings import Settings

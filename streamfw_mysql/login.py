@@ -19,10 +19,10 @@ from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.contracts.store.sql import in_thread
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
+from .asyncmy_compat import connection_type
 from .errors import DRIVER_ERRORS, Lost, translate_error
 from .link import DecodingMode, Link
-from .older_asyncmy import connection_type
-from .private import ASYNCMY
+from .private_parts import ASYNCMY
 from .session import REQUIRED_VARIABLES, has_snapshot_isolation
 from .settings import Settings
 

@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import Final
 
-from streamfw.brokerkit.leases.pace import RenewalTimeouts
+from streamfw.brokerkit.leases.renewal_timeouts import RenewalTimeouts
 from streamfw.errors import BrokerClosed
 
 from .link import Link

@@ -1,6 +1,6 @@
 """The row lock form on MySQL: a claim is an open transaction that locks its rows, instead of a lease in them.
 
-The rules that databases share are in `streamfw.brokerkit.own_tables.locked`. This module supplies the transactions.
+The rules that databases share are in `streamfw.brokerkit.own_tables.row_locks`. This module supplies the transactions.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import SourceOwner
 from streamfw.brokerkit.leases.table import DONE, RowUpdate
-from streamfw.brokerkit.own_tables.locked import RowLockSource
+from streamfw.brokerkit.own_tables.row_locks import RowLockSource
 from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
 from streamfw.brokerkit.sql.database import Session
 from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.brokerkit.sql.rows import SqlRows
-from streamfw.brokerkit.sql.units import SqlUnit
+from streamfw.brokerkit.sql.transactions import SqlUnit
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome

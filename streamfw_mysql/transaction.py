@@ -18,15 +18,15 @@ from typing import Any, Final, TypeVar
 import asyncmy
 
 from streamfw.brokerkit.sql.database import Work
-from streamfw.brokerkit.store.orm_waits import OrmWatch
+from streamfw.brokerkit.store.orm_watch import OrmWatch
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.contracts.store.sql import Lender, Loan
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-from .drivers import LentLink
+from .connection_proxy import ConnectionProxy
 from .errors import DRIVER_ERRORS, KILLED, READ_ONLY_ERRORS, Lost, error_number, is_read_only_error
-from .handle import ConnectionProxy
+from .foreign_connections import LentLink
 from .handler_sessions import HandlerSessions
 from .link import Link, new_token
 from .pool import LinkPool

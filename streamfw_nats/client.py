@@ -19,7 +19,7 @@ from streamfw.brokerkit import (
     to_its_end,
 )
 
-from .creds import creds_login, nkey_login
+from .credentials import creds_login, nkey_login
 from .settings import Settings
 from .wire import Wire
 

@@ -20,7 +20,7 @@ from streamfw.brokerkit import (
     to_its_end,
 )
 
-from .admin.letters import NatsDeadLetters
+from .admin.dead_letters import NatsDeadLetters
 from .admin.removal import GroupRemoval, withdraw
 from .admin.status import queues, snapshot_of
 from .client import NatsClient
@@ -30,8 +30,8 @@ from .core_requests import CoreRequests
 from .errors import ENABLE_JETSTREAM, NoResponders
 from .jetstream import JetStream
 from .names import INBOX_PREFIXES, subscription_mistakes
-from .private import RAW_MESSAGES
 from .publisher import NatsPublisher
+from .raw_client import RAW_MESSAGES
 from .settings import Settings
 from .topology import Topology
 

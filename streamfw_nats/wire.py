@@ -19,7 +19,7 @@ from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit import BrokerError, BrokerUnavailable
 
 from .errors import Forbidden, NoResponders, Unanswered, login_failure
-from .private import RawClient
+from .raw_client import RawClient
 
 Reply: TypeAlias = bytes | BrokerError
 _CLOSE_TIMEOUT_SECONDS: Final = 1.0  # before 2.17, nats-py waits for ever after a failed handshake of TLS

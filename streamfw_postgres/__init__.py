@@ -1,8 +1,8 @@
 """Postgres broker for streamfw: queues in tables, for ``postgres``, ``postgresql`` and ``postgres+embedded`` URLs.
 
 Rows are claimed in one of three forms. `lease`, `rowlock` and `advisory` have one form each, and `consume` has what
-they share. `own` has the statements for a service's tables, `sessions` the connections, ``migrations`` the SQL files
-that create all tables, and `schema` the code that applies them.
+they share. `own_tables` has the statements for a service's tables, `sessions` the connections, ``migrations`` the SQL
+files that create all tables, and `schema` the code that applies them.
 """
 
 from typing import Annotated, TypeAlias

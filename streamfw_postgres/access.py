@@ -10,13 +10,13 @@ from streamfw.contracts.store.few_connections import Purpose
 from streamfw.contracts.supervisor import Supervisor
 
 from .consume.statements import Statements
-from .limits import QUICK_POOL_SIZE, SLOW_POOL_SIZE
 from .schema.migrate import require_tables
 from .schema.migrations import MigrationSeries
 from .sessions.database import Database
 from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool, SharedConnection
 from .settings import Settings
+from .subscription_checks import QUICK_POOL_SIZE, SLOW_POOL_SIZE
 
 ADMIN_TIMEOUT_SECONDS: Final = 120.0
 """The timeout, in seconds, of statements that read whole queues."""

@@ -16,7 +16,7 @@ from streamfw.brokerkit.own_tables.routes import Reader, RoutesTables, TableRout
 from streamfw.brokerkit.secrets import Password
 from streamfw.codec.row_types import AcceptedTypes
 from streamfw.component import Component
-from streamfw.contracts.deprecated import released_flags
+from streamfw.contracts.legacy_brokers import released_flags
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.features.shared.options import Shared
@@ -35,15 +35,15 @@ from .addresses import address_of_dsn
 from .connection import PostgresConnection
 from .exemptions import find_differences, find_exemptions
 from .jobs.store import CallerWithJobs
-from .limits import connections_needed, pool_mistakes, slot_mistakes, subscription_mistakes
 from .offsets import OFFSETS
-from .own.inserts import TableInserts
-from .own.opening import SHARED_SESSIONS
+from .own_tables.inserts import TableInserts
+from .own_tables.opening import SHARED_SESSIONS
 from .queue import MAX_ROWLOCK_CLAIM_SECONDS, Form, OutboxQueue, Queue, form_of
 from .settings import Settings, parse_settings
+from .subscription_checks import connections_needed, pool_mistakes, slot_mistakes, subscription_mistakes
 from .urls import DRIVERS
 from .wal.change import LogSource, Wal
-from .wal.emitted import EmittedMessages
+from .wal.emitted_messages import EmittedMessages
 
 if TYPE_CHECKING:
     from .wal.rows import RowDecoder

@@ -33,7 +33,7 @@ from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection
 from .envelopes.catalog import read_table_facts
 from .envelopes.debezium import DebeziumEncoder, DebeziumOptions
-from .envelopes.forms import ChangeEncoder, Envelope, PlainEncoders, id_suffix
+from .envelopes.encoders import ChangeEncoder, Envelope, PlainEncoders, id_suffix
 from .sessions.dedicated import DedicatedConnection
 from .wal.change import OPERATIONS, Wal
 from .wal.pgoutput import ChangedRow, Relation

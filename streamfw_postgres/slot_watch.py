@@ -96,7 +96,7 @@ class SlotWatch(Component):
     def health(self) -> Health:
         """See `Component.health`. Names the worst slot."""
         from .admin.slots import gap_sentences
-        from .wal.old_slots import describe_abandoned_slot
+        from .wal.abandoned_slots import describe_abandoned_slot
 
         for slot in sorted(self._slots, key=lambda slot: -slot.retained):
             reader = "" if slot.active else ", which nobody reads"

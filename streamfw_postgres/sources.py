@@ -8,26 +8,26 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from streamfw.broker import Source, Subscription
-from streamfw.brokerkit.leases.suspects import Neighbour
+from streamfw.brokerkit.leases.isolation import Neighbour
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerRefused
 
 from .access import DatabaseAccess
-from .consume.first_groups import register_siblings
 from .consume.host import SourceHost
 from .consume.polling import BurstTimer
 from .consume.queue_source import QueueSource
+from .consume.sibling_groups import register_siblings
 from .history.tables import HISTORY, KEEP_HISTORY_SQL
 from .lease.batching import Batchers
 from .lease.source import LeaseSource
-from .limits import pool_mistakes, subscription_mistakes
-from .own.opening import OwnTables
+from .own_tables.opening import OwnTables
 from .publish.notifications import wake_address
 from .queue import DEFAULT_CLAIM_CONNECTIONS, Queue, form_of, history_of
 from .schema.identifiers import with_schema
 from .shared.store import PostgresLogs
-from .waking import Wakeups
+from .subscription_checks import pool_mistakes, subscription_mistakes
+from .wakeups import Wakeups
 
 if TYPE_CHECKING:
     from streamfw.brokerkit.own_tables.source import RowSource

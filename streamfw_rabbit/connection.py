@@ -18,13 +18,13 @@ from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
 from streamfw_rabbit.admin.dead_letters import RabbitDeadLetters
+from streamfw_rabbit.admin.group_browser import is_get_refused, peek_ordered
 from streamfw_rabbit.admin.queues import count_delayed, queue_name, read_queues
-from streamfw_rabbit.admin.reading import is_get_refused, peek_ordered
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.consume.attempt_log import AttemptLog
 from streamfw_rabbit.consume.broadcasts import BroadcastSource
+from streamfw_rabbit.consume.channel_allocator import ChannelAllocator
 from streamfw_rabbit.consume.direct_replies import ReplySource
-from streamfw_rabbit.consume.notebook import AttemptLog
-from streamfw_rabbit.consume.seats import ChannelAllocator
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.discarding import QueueRemoval
 from streamfw_rabbit.errors import ChannelGone
@@ -33,12 +33,12 @@ from streamfw_rabbit.stream.source import StreamSource
 from streamfw_rabbit.stream.stream import Stream, has_attempt_log, stream_mistakes
 from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.exchange import Exchange
-from streamfw_rabbit.topology.namesakes import subscriber_warning
+from streamfw_rabbit.topology.name_clashes import subscriber_warning
 from streamfw_rabbit.topology.queue import RabbitQueue
+from streamfw_rabbit.topology.route_monitor import RouteMonitor
 from streamfw_rabbit.topology.server_versions import OLDEST_SUPPORTED, require_version
-from streamfw_rabbit.topology.upkeep import RouteMonitor
 
-from .private import AIORMQ
+from .private_parts import AIORMQ
 from .settings import Declare, Settings, connection_options
 
 _CLOSE_TIMEOUT_SECONDS: Final = 5.0  # to finish publishing

@@ -21,12 +21,12 @@ from streamfw.broker import Subscription
 from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.message import Message
 from streamfw_rabbit.admin.dead_letters import QueueBrowser, TakenMessage, message_of
+from streamfw_rabbit.admin.group_browser import reading, single_consumer_refusal
 from streamfw_rabbit.admin.queues import queue_name, status_of
-from streamfw_rabbit.admin.reading import reading, single_consumer_refusal
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import stored_route
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
+from streamfw_rabbit.consume.attempt_log import AttemptLog, AttemptRecord
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import ladders_of, plan_of, queue_ladder

@@ -25,10 +25,10 @@ from streamfw.brokerkit.admission import Admission
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, UnknownRefusal
 
-from .bounds import MAX_ARGUMENTS, UNFOLD_LUA, fold_arguments
+from .argument_limit import MAX_ARGUMENTS, UNFOLD_LUA, fold_arguments
 from .cluster import ClusterDiscovery
+from .discovery import PrimaryDiscovery
 from .errors import Cut, NotWriting, Oversized, Redirected, translate_error
-from .guides import PrimaryDiscovery
 from .layout import PRELUDE_LUA, SHARED_KEYS
 from .login import format_address, log_in
 from .sentinel import SentinelDiscovery
@@ -111,7 +111,7 @@ class RedisClient:
     def build_eval(
         self, script: Script, keys: Sequence[bytes], arguments: Sequence[Argument]
     ) -> tuple[Script, tuple[Argument, ...]]:
-        """Return the script for ``EVAL``, and the arguments that follow it; see `bounds`."""
+        """Return the script for ``EVAL``, and the arguments that follow it; see `argument_limit`."""
         all_keys = (*keys, *SHARED_KEYS)
         if self._hash_slot is not None:
             all_keys = (*map(self._hash_slot.key, all_keys), self._hash_slot.prefix)

@@ -27,8 +27,8 @@ from streamfw.brokerkit.secrets import SecretUnavailable
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
+from .discovery import PrimaryDiscovery
 from .errors import Redirected, translate_error
-from .guides import PrimaryDiscovery
 from .login import Address, format_address, log_in
 from .settings import Settings
 from .slots import HashSlot, slot_of

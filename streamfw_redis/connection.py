@@ -21,12 +21,13 @@ from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
 from streamfw.util.cancellation import to_its_end
 
-from .admin import claimed, queues, retries
+from .admin import claimed_entries as claimed
+from .admin import queues, retries
 from .admin.dead_letters import RedisDeadLetters
 from .admin.discard_watch import watch_discards
-from .admin.discarding import GroupRemoval
-from .admin.outside import OutsideStreams
-from .admin.server import data_warnings, require_usable
+from .admin.outside_streams import OutsideStreams
+from .admin.removal import GroupRemoval
+from .admin.server_checks import data_warnings, require_usable
 from .client import RedisClient, Script
 from .consume.channel import Channel, ChannelSource
 from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
@@ -189,7 +190,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         return await queues.peek(self._client, subscription.name, subscription.group, limit)
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
-        """See `streamfw.observe.groups.ListsClaims`."""
+        """See `streamfw.observe.unstarted.ListsClaims`."""
         return await claimed.claimed(self._client, subscription.name, subscription.group, limit)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:

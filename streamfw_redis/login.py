@@ -11,7 +11,7 @@ from typing import TypeAlias
 import hiredis
 
 from streamfw.brokerkit.keepalive import keep_alive
-from streamfw.brokerkit.refreshing import start_secret_refresh
+from streamfw.brokerkit.secret_refresh import start_secret_refresh
 from streamfw.brokerkit.secrets import current_tls
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor

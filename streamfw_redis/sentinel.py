@@ -13,7 +13,7 @@ import hiredis
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
-from .guides import PrimaryDiscovery
+from .discovery import PrimaryDiscovery
 from .login import Address, format_address, log_in
 from .settings import Settings
 from .wire import Socket, pack_command

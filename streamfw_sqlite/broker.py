@@ -17,13 +17,13 @@ from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.sql.connection import name_mistakes
-from streamfw.brokerkit.sql.inserts import OwnInserts
+from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.transactions import CallerTransactions
 
-from .callers import CallerTransaction
+from .caller_transaction import CallerTransaction
 from .connection import MIGRATIONS, POLL, SqliteConnection, missing_statements
 from .errors import translated
 from .location import location_warnings

@@ -12,19 +12,19 @@ from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.sql.broadcasts import SqlBroadcasts
 from streamfw.brokerkit.sql.connection import check_format
 from streamfw.brokerkit.sql.database import Session
-from streamfw.brokerkit.sql.inserts import OwnInserts
-from streamfw.brokerkit.sql.lookout import SOURCE_POLL_SECONDS
 from streamfw.brokerkit.sql.migrations import Migrations
+from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.own_layout import OwnLayout
+from streamfw.brokerkit.sql.poller import SOURCE_POLL_SECONDS
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
 from streamfw.contracts.store.processes import StoredReport
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
+from .aiosqlite_parts import AIOSQLITE
 from .database import SqliteDatabase
 from .own_tables import read_subscriber_layout
-from .private import AIOSQLITE
 from .report_files import ReportFiles
 from .settings import Settings
 from .transaction import HandlerConnection

@@ -12,11 +12,11 @@ from streamfw.brokerkit.sql.database import Database, Work
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused
 
+from .connection_thread import ConnectionThread, DatabaseFiles
 from .errors import classify_failure
 from .session import SqliteDialect, perform
 from .settings import Settings
 from .transaction import SqliteTransaction, WriteLock
-from .worker import ConnectionThread, DatabaseFiles
 
 T = TypeVar("T")
 

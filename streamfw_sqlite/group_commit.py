@@ -15,8 +15,8 @@ from typing import Final, NoReturn, TypeVar, cast
 
 from streamfw.brokerkit.sql.database import Session, Work
 
+from .connection_thread import ConnectionThread
 from .session import perform
-from .worker import ConnectionThread
 
 T = TypeVar("T")
 COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer

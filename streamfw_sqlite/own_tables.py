@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables import rules
+from streamfw.brokerkit.own_tables import validation
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.facts import ForeignKeyFacts, IndexFacts, TableFacts
 from streamfw.brokerkit.own_tables.options import QueueTable
@@ -97,7 +97,7 @@ async def read_layout(session: Session, table: QueueTable) -> OwnLayout:
             ForeignKeyFacts(other, bool(forbids)) for other, forbids in await session.rows(_REFERENCES, [name])
         ],
     )
-    _refuse(table, rules.column_mistakes(table, facts))
+    _refuse(table, validation.column_mistakes(table, facts))
     index_sql = "\n".join([sql for kind, _, sql in definitions if kind == "index"])
     columns = {
         column.name: DeclaredColumn(dialect.quoted(column.name), column, table_sql, index_sql)
@@ -118,11 +118,11 @@ async def read_subscriber_layout(
     assert isinstance(table, QueueTable)
     layout = await read_layout(session, table)
     # A primary key may be null here unless it says otherwise, and no column can be altered. Claims report such a row.
-    tolerated = [rules.require_non_null_id, rules.require_key_index, rules.require_deletable_rows]
+    tolerated = [validation.require_non_null_id, validation.require_key_index, validation.require_deletable_rows]
     if not all(layout.facts.columns[name].type for name in table.ids):  # it may hold integers
-        tolerated.append(rules.require_growing_order)
-    reading = rules.TableSubscription(table, layout.facts, subscription, _create_index_sql(layout, by_key=True))
-    _refuse(table, rules.subscriber_mistakes(reading, log, tolerated))
+        tolerated.append(validation.require_growing_order)
+    reading = validation.TableSubscription(table, layout.facts, subscription, _create_index_sql(layout, by_key=True))
+    _refuse(table, validation.subscriber_mistakes(reading, log, tolerated))
     with _refusing_bad_sql(table, "where=" if table.where else "its claim"):
         sql = (
             f"explain query plan select * from {layout.sql} where {layout.claimable} order by "
@@ -141,7 +141,7 @@ async def read_subscriber_layout(
         for step in plan
     )
     if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not is_narrowed):
-        rules.warn_of_missing_index(table, log, _create_index_sql(layout, by_key=False, ordered=ordered))
+        validation.warn_of_missing_index(table, log, _create_index_sql(layout, by_key=False, ordered=ordered))
     layout.read_again = partial(read_subscriber_layout, subscription=subscription, decoder=decoder)
     return layout
 
@@ -150,7 +150,7 @@ def _create_index_sql(layout: OwnLayout, by_key: bool, ordered: bool = True) -> 
     """Return the statement for an index. Claims read rows in their order, also with an order by key."""
     table = layout.table
     roles = layout.roles
-    names = rules.index_columns(table, ordered, () if by_key else [table.status])
+    names = validation.index_columns(table, ordered, () if by_key else [table.status])
     columns = [layout.columns[name].sql for name in names if by_key or not ordered or name != table.key]
     not_ended = " and ".join([roles[role].is_unset for role in ("done", "dead") if role in roles])
     name = layout.dialect.quoted(f"{table.table}_{'keys' if by_key else 'claims'}")

@@ -23,7 +23,7 @@ from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.fast_channel import FastConnection, FastSocketFactory
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume.seats import ChannelAllocator
+from streamfw_rabbit.consume.channel_allocator import ChannelAllocator
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 

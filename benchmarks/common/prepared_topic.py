@@ -17,7 +17,7 @@ from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.broker import KafkaBroker
-from streamfw_kafka.consume.joining import GroupJoiner
+from streamfw_kafka.consume.group_joiner import GroupJoiner
 from streamfw_kafka.consume.membership import Membership
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.protocol.group_consumer import GroupConsumer

@@ -13,7 +13,7 @@ import msgspec
 from streamfw.broker import Broker
 from streamfw.component import Component
 from streamfw.engine.assembly.builder import AppBuilder
-from streamfw.engine.assembly.built import AppDeclaration, Built
+from streamfw.engine.assembly.built_app import AppDeclaration, Built
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
 from streamfw.errors.passwords import without_passwords

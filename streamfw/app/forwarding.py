@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing

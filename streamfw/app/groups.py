@@ -13,7 +13,7 @@ import msgspec
 
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.built import Built, BuiltSubscriber, OmittedSubscriber
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, OmittedSubscriber
 
 
 class Group(msgspec.Struct, frozen=True):

@@ -13,12 +13,12 @@ from typing import Protocol
 from streamfw.broker import Connection
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
-from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import Pump
 from streamfw.errors import BrokerError
 
 from . import pausing
-from .pause_watch import PausePoller
+from .pause_poller import PausePoller
 
 logger = logging.getLogger("streamfw")
 

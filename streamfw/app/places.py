@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from streamfw.contracts.limits import limits_of
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.observe.depths import Place
 from streamfw.util.addresses import same_broker
 

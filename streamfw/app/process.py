@@ -29,16 +29,16 @@ from typing import Any, Protocol
 from streamfw.broker import Connection
 from streamfw.config.settings import Settings
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.runtime.offload.dispatch import end_the_process
 from streamfw.errors import BrokerError, ConfigError, StreamError
 from streamfw.observe.http.reports import ServedApp
 from streamfw.util import handler_process
 
-from .deadline import ExitDeadline
-from .emptiness import QUEUES_EMPTY_EXIT_CODE, wait_until_empty
+from .exit_deadline import ExitDeadline
 from .signals import SignalReceiver
-from .stuck import StuckTaskMonitor
+from .stuck_tasks import StuckTaskMonitor
+from .until_empty import QUEUES_EMPTY_EXIT_CODE, wait_until_empty
 
 __all__ = ["FirstSignal", "SupervisorLink", "refuse_in_child_process", "run", "run_as_main"]
 

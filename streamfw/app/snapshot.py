@@ -19,10 +19,10 @@ from msgspec.structs import asdict, replace
 from streamfw.broker import Health
 from streamfw.component import Component
 from streamfw.contracts.supervisor import supervisor_of
-from streamfw.engine.assembly.built import Built, BuiltSubscriber
-from streamfw.engine.runtime.health.owners import owner_health
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.runtime.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import PumpCounters
+from streamfw.engine.runtime.pump_plan import PumpCounters
 from streamfw.observe.diagnosis import Diagnosis, most_severe
 from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.promises import standing_of

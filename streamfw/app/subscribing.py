@@ -18,9 +18,9 @@ from contextvars import copy_context
 from typing import Protocol, Self
 
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import NotRunning
-from streamfw.errors.endings import ends_app
+from streamfw.errors.fatal_errors import ends_app
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.cancellation import ended
 

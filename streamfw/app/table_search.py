@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from streamfw.brokerkit.own_tables.routes import FindsTables
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 
 logger = logging.getLogger("streamfw")
 

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import Subscription
 from streamfw.contracts.subscription import NoPump
-from streamfw.engine.assembly.built import Built, BuiltSubscriber, BuiltTemplate
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, BuiltTemplate
 from streamfw.engine.assembly.selection import short_name
-from streamfw.engine.runtime.state.plan import PumpCounters
+from streamfw.engine.runtime.pump_plan import PumpCounters
 from streamfw.errors import NotRunning
 from streamfw.inbox import Inbox
 from streamfw.message import ON_DEAD_LETTER

@@ -11,7 +11,7 @@ from typing import Final
 
 from streamfw.broker import Broker
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.checks.bindings import bindings_of
 from streamfw.features.shared.options import Shared
 

@@ -18,7 +18,7 @@ from streamfw.codec import Codec
 from streamfw.codec.type_hints import union_members, without_none
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.debezium import DebeziumEnvelope
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.message import CORRELATION_ID, REPLY_TO, Message

@@ -42,7 +42,7 @@ from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 
 from .admission import Admission
 from .backoff import backoff
-from .leases.keeping import keep_leaving, keep_renewing
+from .leases.heartbeat import keep_leaving, keep_renewing
 from .leases.term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, term_of
 from .option_errors import refuse
 from .patterns import is_unasked_copy

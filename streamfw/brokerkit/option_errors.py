@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from streamfw.errors import redact
-from streamfw.util.near import near
+from streamfw.util.suggestions import near
 
 __all__ = ["WrongOptions", "choices_of", "describe_unknown_broker", "near", "refuse"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, get_args
 
-from streamfw.util.advice import url_remedy
 from streamfw.util.conversions import url_text
+from streamfw.util.remedies import url_remedy
 
 from .option_errors import choices_of
 

@@ -17,8 +17,8 @@ from urllib.parse import unquote
 
 import msgspec
 
-from streamfw.util.advice import text_remedy
 from streamfw.util.conversions import name_text, path_text, secret_text, url_text
+from streamfw.util.remedies import text_remedy
 
 from .option_errors import choices_of, near, refuse
 from .spelling import clean_url, normalize_spelling

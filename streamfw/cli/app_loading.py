@@ -20,7 +20,7 @@ import typer
 from streamfw.app import App
 from streamfw.config.reading import CONFIG_VARIABLE
 from streamfw.errors import StreamError
-from streamfw.errors.task_methods import explain_task_method
+from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.util.django_setup import SETTINGS_VARIABLE, has_tasks, set_up_django, task_aliases
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import declarations

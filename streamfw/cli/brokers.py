@@ -23,7 +23,7 @@ from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import read
 from streamfw.contracts.administration import Administration
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import Unsupported
 from streamfw.observe.depths import Place, missing_data, require_data
 from streamfw.outbox.outbox import queue_of

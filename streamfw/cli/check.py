@@ -14,15 +14,15 @@ from streamfw.broker import Broker
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.limits import limits_of
-from streamfw.engine.assembly.built import Built, BuiltSubscriber, subscriptions_at
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.errors import StreamError, redact
 from streamfw.observe.promises import unknown_guarantees
 from streamfw.vocabulary.cases import OTHERWISE, is_outcome
 
 from .app_loading import app_name_or_default, load_app
+from .broker_move import show_moves
 from .guarantees import group_by_handlers, guarantees_of, notable_guarantees
-from .moving import show_moves
 from .output import (
     BrokerUrl,
     cell,

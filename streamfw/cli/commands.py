@@ -12,7 +12,7 @@ import typer
 
 from streamfw import __version__
 
-from .typer_help import Program
+from .typer_program import Program
 
 _ENTRY_POINT_GROUP: Final = "streamfw.commands"
 _ACCEPT_ANY_ARGUMENTS: Final = {"allow_extra_args": True, "ignore_unknown_options": True}

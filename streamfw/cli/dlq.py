@@ -19,8 +19,8 @@ import typer
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
 from streamfw.contracts.administration import Administration
 from streamfw.errors import BrokerError
+from streamfw.jobs.dead_letters import find_dead_letters
 from streamfw.jobs.keys import FINAL_SUFFIX, key_of
-from streamfw.jobs.letters import find_dead_letters
 from streamfw.jobs.lookup import job_store_name
 from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
@@ -40,11 +40,10 @@ from streamfw.observe.messages import (
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import join_first_few
 
-from .advice import suggest_command
 from .brokers import build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
-from .grouped import letters_of_group
+from .group_dead_letters import letters_of_group
 from .jobs import release_sets
-from .messages import TaskOption, as_records, show_message
+from .message_output import TaskOption, as_records, show_message
 from .output import (
     AppOption,
     AsJson,
@@ -63,7 +62,8 @@ from .output import (
     warn,
 )
 from .status import depths_of, raise_all
-from .typer_help import Program
+from .suggested_commands import suggest_command
+from .typer_program import Program
 
 T = TypeVar("T")
 

@@ -14,18 +14,18 @@ from streamfw.app import pausing
 from streamfw.broker import Connection, QueueStatus, Subscription
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause
+from streamfw.discarding.removal_context import is_outbox
 from streamfw.discarding.removing import OUTBOX_LOSS
-from streamfw.discarding.surroundings import is_outbox
 from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.features.shared.options import Shared
 from streamfw.jobs.lookup import job_store_name
 from streamfw.util.printable import one_line
 
-from .advice import complete_commands, suggest_command
 from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, places_to_change
 from .output import AppOption, BrokerUrl, CommandError, age, confirm, counted, reporting, say, warn
 from .peek import resolve_subscription
+from .suggested_commands import complete_commands, suggest_command
 
 
 @reporting

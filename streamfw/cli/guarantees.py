@@ -12,7 +12,7 @@ from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.guarantees import table_guarantees
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore, limits_of
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.inbox import Inbox
 from streamfw.observe.guarantees import guarantees
 from streamfw.observe.promises import standing_of, title_of

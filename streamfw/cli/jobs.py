@@ -13,18 +13,18 @@ import typer
 from streamfw.broker import Broker, Connection
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger
-from streamfw.jobs.holding import release_purged
 from streamfw.jobs.keys import FINAL_SUFFIX
 from streamfw.jobs.listing import MOST, STATES, JobPage, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, JobView, job_store_name, look_up_job, progress_or_error
+from streamfw.jobs.set_retention import release_purged
 from streamfw.message import Message
 from streamfw.util.printable import one_line, printable, quoted_lines
 
 from .app_loading import django_tasks_app
 from .brokers import built_of, not_memory, on_broker, places_of
-from .messages import format_body
+from .message_output import format_body
 from .output import AppOption, AsJson, BrokerUrl, CommandError, console, meant, reporting, say, say_json, table
-from .typer_help import Program
+from .typer_program import Program
 
 commands = Program(help="List jobs, or show or cancel one by its id.", no_args_is_help=True)
 

@@ -25,12 +25,12 @@ from streamfw.util.printable import one_line, printable
 from streamfw.util.program import with_program_name
 from streamfw.util.quantities import age, counted, number
 
-from .advice import complete_commands, suggesting_options
 from .completion import complete_app
-from .tables import FittingTable
+from .fitting_table import FittingTable
+from .suggested_commands import complete_commands, suggesting_options
 
 if TYPE_CHECKING:
-    from streamfw.engine.assembly.built import BuiltSubscriber
+    from streamfw.engine.assembly.built_app import BuiltSubscriber
 
 __all__ = [
     "AppOption",

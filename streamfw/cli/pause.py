@@ -20,14 +20,14 @@ from streamfw.brokerkit.option_errors import near
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.pauses import GroupPause
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import Unsupported
 from streamfw.util.addresses import same_broker
 
-from .advice import suggest_command
 from .app_loading import django_tasks_app
 from .brokers import broker_of_command, build_if_app_or_store, built_of, not_memory, on_broker, subscriptions_of
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
+from .suggested_commands import suggest_command
 
 NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="What the groups subscribe to.")]
 GroupOption: TypeAlias = Annotated[

@@ -11,16 +11,16 @@ import typer
 
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
-from streamfw.discarding.stored import peek_stored
-from streamfw.discarding.surroundings import RemovalContext
-from streamfw.engine.assembly.built import Built
+from streamfw.discarding.delayed_messages import peek_stored
+from streamfw.discarding.removal_context import RemovalContext
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import task_of, time_of
 from streamfw.util.printable import one_line
 
 from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
-from .messages import TaskOption, as_records, show_message
+from .message_output import TaskOption, as_records, show_message
 from .output import AppOption, AsJson, BrokerUrl, CommandError, reporting, say, say_json, warn
 
 _TASK_SEARCH_LIMITS = (100, 10_000)  # the numbers of messages that --task searches, first and at most

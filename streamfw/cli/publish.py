@@ -23,11 +23,11 @@ from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.built import Built
-from streamfw.engine.publishing.unheard import resolve_all_unroutable
+from streamfw.engine.assembly.built_app import Built
+from streamfw.engine.publishing.unroutable import resolve_all_unroutable
 from streamfw.errors import PublishError, StreamError
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
-from streamfw.outbox.waiting import WaitingMessages
+from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.sizes import check_sizes
 

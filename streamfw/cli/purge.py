@@ -13,10 +13,10 @@ from streamfw.contracts.administration import Administration
 from streamfw.discarding.removing import outbox_refusal
 from streamfw.errors import Unsupported
 
-from .advice import complete_commands, suggest_command
 from .brokers import build_if_app_or_store, not_memory, on_broker, place_of
 from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm, counted, reporting, say, say_json
 from .peek import resolve_subscription
+from .suggested_commands import complete_commands, suggest_command
 
 NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="Where the messages wait.")]
 GroupOption: TypeAlias = Annotated[

@@ -17,12 +17,12 @@ from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration, QueueStatus
-from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import CommandError, Unsupported
 from streamfw.observe.depths import Place, keeps_topics, read_left_behind, reader_of, require_data
 from streamfw.observe.left_behind import queues_at_former_names
 from streamfw.outbox.outbox import queue_of
-from streamfw.outbox.sharing import queue_of_target
+from streamfw.outbox.routing import queue_of_target
 from streamfw.util.addresses import same_broker
 
 from .app_loading import load_app

@@ -13,9 +13,9 @@ from typing import Annotated
 import typer
 
 from streamfw.app import App
-from streamfw.app.emptiness import describe_uncountable_subscribers
 from streamfw.app.process import run as run_app
 from streamfw.app.run import subscribers_named
+from streamfw.app.until_empty import describe_uncountable_subscribers
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.cli.supervisor.lifeline import Lifeline

@@ -11,7 +11,7 @@ from streamfw.observe.findings import finding_of
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
 from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
-from streamfw.observe.presence import ProcessReports
+from streamfw.observe.stored_reports import ProcessReports
 from streamfw.util.quantities import format_size
 
 from .output import age, console, counted, number, say, table

@@ -28,9 +28,9 @@ from streamfw.message import Tombstone
 from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 
 from . import pydantic_bodies
+from .double_encoding import double_encoding_hint
 from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
-from .twice import double_encoding_hint
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
 

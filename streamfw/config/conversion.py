@@ -9,7 +9,7 @@ import msgspec
 
 from streamfw.brokerkit.option_errors import choices_of, near
 from streamfw.brokerkit.spelling import normalize_spelling
-from streamfw.util.advice import TIME_ZONE_REMEDIES, attempts_remedy
+from streamfw.util.remedies import TIME_ZONE_REMEDIES, attempts_remedy
 
 
 def convert_options(

@@ -43,7 +43,6 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.contracts.deprecated import ReleasedFlags, offers_by_released_flags, released_hooks, released_methods
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.deprecated.members import place_of, released_broker
 from streamfw.errors import BrokerError, BrokerRefused, PublishError, SettleError, UnknownRefusal, Unsupported, redact
@@ -55,6 +54,7 @@ from streamfw.util.cancellation import to_its_end
 from streamfw.util.conversions import url_text
 
 from .administration import DeadLetters, QueueStatus
+from .legacy_brokers import ReleasedFlags, offers_by_released_flags, released_hooks, released_methods
 from .limits import LimitKind
 from .optional import Contract
 from .promises import PROMISES, Exemption

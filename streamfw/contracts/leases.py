@@ -32,7 +32,7 @@ class Claim:
 class LeasedDelivery(Delivery, gc=False, kw_only=True):
     """A claimed row.
 
-    - `recovered`: how often the row's lease has ended without a settlement; see `streamfw.brokerkit.leases.suspects`.
+    - `recovered`: how often the row's lease has ended without a settlement; see `streamfw.brokerkit.leases.isolation`.
     - `stored_headers`: the headers as a standard table has stored them. Middleware cannot change this copy.
 
     ``gc=False`` is safe: a delivery refers only to text, bytes, numbers and its claim, and a claim refers to no row.

@@ -24,11 +24,11 @@ from streamfw.errors import ConfigError
 
 from .access import SECURITY_HEADERS, SESSION_SECONDS, Access
 from .changes import CHANGES, ChangeHandler
+from .job_selection import change_selected
 from .pages import PAGES
-from .processes import Endpoint, HttpEndpoint, ThisProcess
+from .process_watcher import Endpoint, HttpEndpoint, ThisProcess
 from .rendering import templates
 from .schedules import fire
-from .selection import change_selected
 from .service import service_of
 from .site import Site
 

@@ -14,14 +14,14 @@ from starlette.responses import Response
 
 from streamfw.contracts.administration import Retrying
 from streamfw.jobs import Ledger
-from streamfw.jobs.holding import release_purged
 from streamfw.jobs.keys import FINAL_SUFFIX
+from streamfw.jobs.set_retention import release_purged
 
-from .asking import request_connection
-from .discarding import discard_message
-from .letters import requeue_all, requeue_or_purge
+from .dead_letters import requeue_all, requeue_or_purge
+from .discard_message import discard_message
 from .pages import open_dead_letters
 from .pausing import set_paused
+from .request_connection import request_connection
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
 logger = logging.getLogger("streamfw")

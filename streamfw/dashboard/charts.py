@@ -8,10 +8,10 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-from .brokers import WatchedQueue
+from .broker_watcher import WatchedQueue
 from .history import DAY_SECONDS
 from .rates import SubscriberRates
-from .watching import RECENT_SECONDS
+from .watcher import RECENT_SECONDS
 
 Series: TypeAlias = Sequence[tuple[float, float]]  # (time, value), the oldest first
 SPARKLINE_POINTS: Final = 40  # a sparkline is the small chart in a table's row

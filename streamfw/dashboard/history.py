@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, Generic, Protocol, TypeVar
 
-from .watching import RECENT_SECONDS
+from .watcher import RECENT_SECONDS
 
 DAY_SECONDS: Final = 86_400.0
 # The age up to which readings stay in each tier, and the seconds that one of them covers there.

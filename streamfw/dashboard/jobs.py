@@ -17,7 +17,7 @@ from streamfw.jobs.listing import STATES, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, look_up_job_or_task
 from streamfw.jobs.summary import count_jobs, input_starts
 
-from .asking import request_connection
+from .request_connection import request_connection
 from .service import QueueKey
 from .site import Site
 

@@ -27,18 +27,18 @@ from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import group_of
 from streamfw.outbox.outbox import queue_of
 
-from .asking import BROKER_TIMEOUT_SECONDS, request_connection
-from .brokers import WatchedQueue
-from .discarding import can_discard, message
-from .drawing import lay_out_service
+from .broker_watcher import WatchedQueue
+from .dead_letters import MAX_LETTERS_READ, browse, filter_by_query, find_letter, fingerprint, letters_to_confirm
+from .discard_message import can_discard, message
+from .job_selection import selected
 from .jobs import jobs
-from .letters import MAX_LETTERS_READ, browse, filter_by_query, find_letter, fingerprint, letters_to_confirm
 from .pausing import pause_store_of
 from .problems import problems_of, retries_of
 from .rates import SubscriberRates
+from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
 from .schedules import run, schedules
-from .selection import selected
 from .site import Site
+from .topology import lay_out_service
 
 PageHandler: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
 _OVERVIEW_ROWS: Final = 50  # queues on the first screen

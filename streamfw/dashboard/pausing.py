@@ -17,8 +17,8 @@ from starlette.responses import Response
 from streamfw.app import pausing
 from streamfw.errors import BrokerRefused, CommandError
 
-from .asking import request_connection
-from .brokers import BrokerWatcher
+from .broker_watcher import BrokerWatcher
+from .request_connection import request_connection
 from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 

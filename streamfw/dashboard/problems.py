@@ -23,13 +23,13 @@ from streamfw.observe.diagnosis import (
 )
 from streamfw.observe.findings import WORDS, Finding, as_sentence, finding_of, no_group_finding, why_behind
 from streamfw.observe.http.reports import Report
-from streamfw.observe.presence import silent_process_findings
+from streamfw.observe.stored_reports import silent_process_findings
 from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import age, counted
 
-from .brokers import MAX_RETRIES_PER_QUEUE, UNRESPONSIVE_SECONDS, BrokerWatcher, WatchedQueue
-from .processes import ProcessWatcher
+from .broker_watcher import MAX_RETRIES_PER_QUEUE, UNRESPONSIVE_SECONDS, BrokerWatcher, WatchedQueue
+from .process_watcher import ProcessWatcher
 from .rates import SubscriberRates
 from .service import QueueKey, Subscriber
 

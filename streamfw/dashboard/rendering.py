@@ -20,7 +20,7 @@ from streamfw.util.program import program_name, with_program_name
 from streamfw.util.quantities import age, counted, format_size, number
 
 from .charts import SPANS, SPARKLINE_POINTS, Chart, chart, depth_series, depth_sparks, flow_series
-from .letters import MAX_LETTERS_READ, fingerprint
+from .dead_letters import MAX_LETTERS_READ, fingerprint
 
 
 def link(root: str, page: str = "", /, **query: object) -> str:

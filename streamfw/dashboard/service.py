@@ -14,8 +14,8 @@ from streamfw.app import App
 from streamfw.app.places import set_declarations
 from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Broker
-from streamfw.engine.assembly.built import Built, BuiltSubscriber
-from streamfw.engine.assembly.resources.job_use import is_finished_type
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.assembly.resources.jobs import is_finished_type
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Jobs, JobStore
 from streamfw.jobs.lookup import job_store_name

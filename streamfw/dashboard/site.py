@@ -18,10 +18,10 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from .access import Access
-from .brokers import BrokerWatcher, WatchedQueue
+from .broker_watcher import BrokerWatcher, WatchedQueue
 from .charts import SPANS
 from .problems import diagnoses_of, problems_of
-from .processes import Endpoint, ProcessWatcher
+from .process_watcher import Endpoint, ProcessWatcher
 from .rendering import link, templates
 from .service import QueueKey, Service
 

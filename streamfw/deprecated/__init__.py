@@ -1,6 +1,6 @@
 """Names of earlier releases. Each one works, and warns with its new form.
 
-`imports` has moved modules and names, `members` renamed methods and arguments. `streamfw.contracts.deprecated`
+`imports` has moved modules and names, `members` renamed methods and arguments. `streamfw.contracts.legacy_brokers`
 has the old methods and flags of brokers, and `streamfw.app.deprecated` those of the app.
 """
 

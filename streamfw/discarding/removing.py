@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Discarding, Portion, Removal
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import Unsupported
 from streamfw.outcome import DeadLetter
 from streamfw.util.cancellation import to_its_end
 
-from .records import JobRecords, find_job_records
-from .stored import remove_from_broker, remove_from_store
-from .surroundings import RemovalContext, is_outbox
+from .delayed_messages import remove_from_broker, remove_from_store
+from .job_records import JobRecords, find_job_records
+from .removal_context import RemovalContext, is_outbox
 
 OUTBOX_LOSS: Final = "its messages are committed, and have not reached their broker, so no group would ever get them"
 

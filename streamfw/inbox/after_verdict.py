@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from streamfw.message import Message, MessageBatch
-from streamfw.outcome.asking import final_successes, messages_of, own_successes, without_plain_value
+from streamfw.outcome.call_result import final_successes, messages_of, own_successes, without_plain_value
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import CURRENT_STEPS
 from streamfw.vocabulary.middleware import Call

@@ -13,8 +13,8 @@ from typing import TypeAlias
 
 from streamfw.broker import Subscription
 from streamfw.contracts.following import MayFanOut
-from streamfw.contracts.slot import untimed
 from streamfw.contracts.store.marks import MarkId, Marks
+from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError
 from streamfw.message import ORIGIN, ORIGIN_TIME
 from streamfw.message.delivery import Delivery
@@ -22,9 +22,9 @@ from streamfw.outcome import Retry
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.middleware import Middleware, Next
 
-from .identity import failure_mark
+from .mark_ids import failure_mark
 from .modes.base import BaseMode
-from .publishes import consumer_of_stamps, send_of
+from .publish_marks import consumer_of_stamps, send_of
 from .state import InboxState
 
 logger = logging.getLogger("streamfw")
@@ -55,7 +55,9 @@ def unless_marked(mode: BaseMode, failing: Subscription) -> Middleware:
 
 
 def unless_stamped(marks: Callable[[], Marks], failing: Subscription) -> Middleware:
-    """Return middleware that skips a dead letter if another send of its publish has committed; see `publishes.py`."""
+    """Return middleware that skips a dead letter if another send of its publish has committed;
+    see `publish_marks.py`.
+    """
 
     def evidence_of(dead_letter: Delivery) -> _Evidence | None:
         send = send_of(dead_letter)

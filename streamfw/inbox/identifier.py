@@ -15,8 +15,8 @@ from streamfw.component import UsingSubscriber
 from streamfw.message import Message
 from streamfw.message.delivery import Delivery
 
-from .identity import MarkScope
-from .names import name_finder, reads_several_names
+from .mark_ids import MarkScope
+from .message_names import name_finder, reads_several_names
 from .state import InboxState
 
 _MAX_FIRST_NAMES: Final = 1000  # a routing key may contain an id

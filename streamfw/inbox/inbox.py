@@ -22,10 +22,10 @@ from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
 
 from streamfw.broker import Health, Subscription
-from streamfw.brokerkit.leases.keeping import keep_renewing
+from streamfw.brokerkit.leases.heartbeat import keep_renewing
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.option_errors import describe_unknown_broker, near
-from streamfw.brokerkit.store.naming import APP_STORE, resolve_store_name
+from streamfw.brokerkit.store.store_name import APP_STORE, resolve_store_name
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore, owner_name
@@ -38,13 +38,13 @@ from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.middleware import Middleware, Next
 
 from .identifier import SEVERAL_NAMES_WARNING, MessageIdentifier, message_id
-from .identity import MarkScope
 from .locks import is_set_within
+from .mark_ids import MarkScope
+from .message_names import reads_several_names
 from .modes.base import BaseMode
 from .modes.claim import ClaimMode
 from .modes.done import DoneMode
 from .modes.transactional import TransactionalMode
-from .names import reads_several_names
 from .state import InboxState
 
 logger = logging.getLogger("streamfw")

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 import msgspec
 
 from streamfw.message import Message, MessageBatch
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import current_unit
 
 from .after_verdict import HasSucceeded, current_verdict_owner

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.slot import untimed
 from streamfw.contracts.store.marks import Marks
+from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError, BrokerRefused
 
 from .locks import IdLocks

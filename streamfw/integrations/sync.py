@@ -21,8 +21,8 @@ from weakref import WeakKeyDictionary
 
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
-from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.publishing.sync_publisher import read_in_this_thread, with_thread_connection
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
@@ -32,11 +32,11 @@ from streamfw.util import handler_process
 from streamfw.util.lazy_text import chosen_language, in_language
 from streamfw.util.locks import SetupLock
 from streamfw.util.refusal import UnsupportedMethod
-from streamfw.util.waiting import await_with_loop, run_in_loop, run_in_this_thread, start_thread
+from streamfw.util.sync_bridge import await_with_loop, run_in_loop, run_in_this_thread, start_thread
 from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.router import Router
 
-from .own_locks import locking_connection
+from .sqlite_locks import locking_connection
 from .sync_jobs import SyncJobs
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from streamfw.unit_of_work import current_unit
 from streamfw.util import handler_process
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from .own_locks import locking_connection, sqlite_transactions
+from .sqlite_locks import locking_connection, sqlite_transactions
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -19,12 +19,12 @@ from streamfw.message import Message
 from streamfw.observe.messages import group_of, is_dead_letter, text_of
 from streamfw.util.task_names import is_task_queue
 
+from .dead_letters import find_dead_letters
 from .job import Job
 from .keys import key_of, report_key
-from .kinds import JobRecord, Report
 from .ledger import Ledger, job_of
-from .letters import find_dead_letters
 from .recorder import ROUND_HEADER
+from .records import JobRecord, Report
 from .requeues import with_job_reopening
 
 MAX_SEARCHED_LETTERS: Final = 50_000  # dead letters that are searched on a broker without a lookup by id

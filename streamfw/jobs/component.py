@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.brokerkit.store.callers import transaction_optional
-from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE_HINT, resolve_store_name
+from streamfw.brokerkit.store.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning

@@ -12,7 +12,7 @@ from streamfw.errors import BrokerError
 
 from .keeper import JobMonitor
 from .keys import key_of
-from .kinds import JobRecord
+from .records import JobRecord
 
 logger = logging.getLogger("streamfw")
 

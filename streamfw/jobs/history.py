@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from streamfw.contracts.store.jobs import OPEN, Record
 from streamfw.errors import StreamError
-from streamfw.errors.in_full import class_path, cut_middle, full_traceback
+from streamfw.errors.job_tracebacks import class_path, cut_middle, full_traceback
 
 from .job import Job, JobFailed
-from .kinds import JobRecord, Report
+from .records import JobRecord, Report
 
 NO_RUNS: Final = b"[]"  # the first history of a record, which also shows that its input is stored
 MAX_RUNS: Final = 1000

@@ -24,20 +24,20 @@ import msgspec
 from streamfw.broker import Delivery, Health
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
-from streamfw.contracts.slot import CANCELLED_BY_JOB, WorkerState
 from streamfw.contracts.store.jobs import OPEN, JobState
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
+from streamfw.contracts.worker_state import CANCELLED_BY_JOB, WorkerState
 from streamfw.errors import BrokerError, PublishError
 from streamfw.unit_of_work import add_step
 
 from .clock import StoreClock
 from .history import Details, Run, encode_history, was_lost
-from .holding import release_ended
 from .keys import is_id, key_of, report_key
-from .kinds import MESSAGE_GONE, JobRecord, Report, SetRecord, jobs_and_sets
 from .ledger import REPORT_LEASE, Ledger, job_of
 from .progress import Progress
-from .sending import JobSender, split_into_writes
+from .records import MESSAGE_GONE, JobRecord, Report, SetRecord, jobs_and_sets
+from .sender import JobSender, split_into_writes
+from .set_retention import release_ended
 from .sets import JobSets
 
 logger = logging.getLogger("streamfw")

@@ -21,12 +21,12 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore, Record, Records
 from streamfw.errors import BrokerError, DecodeError
-from streamfw.util.advice import not_seconds_error
+from streamfw.util.remedies import not_seconds_error
 
 from .history import Details, runs_of
 from .job import Job, JobFailed, UnknownJob
 from .keys import FINAL_SUFFIX, is_digest, is_id, key_of, report_key
-from .kinds import NOT_STORED, JobRecord, Report, SetRecord, jobs_and_sets
+from .records import NOT_STORED, JobRecord, Report, SetRecord, jobs_and_sets
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -21,8 +21,8 @@ from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record
 from .filters import FIRST_PAGE, STATES, JobFilter, filter_of, tasks_of
 from .job import Job
 from .keys import job_key, report_key
-from .kinds import Report, jobs_and_sets
 from .ledger import Ledger, job_of
+from .records import Report, jobs_and_sets
 
 __all__ = ["MOST", "STATES", "JobPage", "list_jobs"]
 

@@ -22,8 +22,8 @@ from streamfw.util.task_names import FIRINGS_PREFIX, task_name_in
 from .component import Jobs
 from .history import Run
 from .job import Job, JobFailed, UnknownJob
-from .kinds import JobRecord
 from .ledger import Ledger
+from .records import JobRecord
 
 NO_RECORD: Final = "It was not published to a name of Jobs(..), is not committed yet, or is older than keep=."
 _MAX_LISTED_MEMBERS: Final = 100

@@ -34,8 +34,8 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.component import Component, UsingSubscriber
-from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.jobs import OPEN, Record
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.errors import ArgumentError, BrokerError, Unsupported
 from streamfw.message import JOB_HEADER, REPLY_TO, Message, MessageBatch
 from streamfw.outcome import (
@@ -50,7 +50,7 @@ from streamfw.outcome import (
     Retry,
     with_details,
 )
-from streamfw.outcome.asking import keeps_writes, messages_of
+from streamfw.outcome.call_result import keeps_writes, messages_of
 from streamfw.outcome.reading import MAY_SUCCEED, Uncalled, is_value
 from streamfw.unit_of_work import add_step
 from streamfw.util.printable import one_line
@@ -60,8 +60,8 @@ from streamfw.vocabulary.middleware import Call, Next
 from . import history
 from .keeper import Attempt, JobMonitor
 from .keys import key_of, report_key
-from .kinds import DEAD_LETTERED, MESSAGE_GONE, NOT_STORED, JobRecord, Report
 from .progress import PROGRESS, Progress
+from .records import DEAD_LETTERED, MESSAGE_GONE, NOT_STORED, JobRecord, Report
 
 logger = logging.getLogger("streamfw")
 ROUND_HEADER: Final = "streamfw-job-round"

@@ -19,7 +19,7 @@ from streamfw.contracts.store.jobs import Record, Records
 from streamfw.message import new_message_id
 from streamfw.outcome import DeadLetter
 
-from .kinds import MESSAGE_GONE, JobRecord
+from .records import MESSAGE_GONE, JobRecord
 
 PROMPT_PUBLISH_SECONDS: Final = 1.0
 _NOTE_TAG: Final = " removed"

@@ -17,12 +17,12 @@ from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import read_dead_letters, text_of
 
+from .dead_letters import find_dead_letters
 from .history import encode_history, runs_of
 from .keys import key_of, report_key
-from .kinds import JobRecord, Report
-from .letters import find_dead_letters
 from .recorder import ROUND_HEADER
-from .sending import OPEN_JOB_EXTRA_KEEP
+from .records import JobRecord, Report
+from .sender import OPEN_JOB_EXTRA_KEEP
 
 logger = logging.getLogger("streamfw")
 _MAX_DEAD_LETTERS: Final = 10_000  # that are read; the jobs of later ones stay dead until they start

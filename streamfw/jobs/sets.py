@@ -24,21 +24,21 @@ from uuid import UUID
 import msgspec
 
 from streamfw.broker import UnitOfWork
-from streamfw.brokerkit.store.naming import SET_STORE_HINT
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, Records
 from streamfw.errors import NotRunning, Rejected, Unsupported
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, Headers, Outgoing, new_message_id
+from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.outbox.ownership import Origin
-from streamfw.outbox.unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
 from .keys import FINAL_SUFFIX, claim_key, open_sets_tag
-from .kinds import FINALS_TAG, SetKeyClaim, SetRecord
-from .path import JobPath
-from .sending import JobSender, add_records
+from .publish_path import JobPath
+from .records import FINALS_TAG, SetKeyClaim, SetRecord
+from .sender import JobSender, add_records
 
 logger = logging.getLogger("streamfw")
 _UNRECORDED_WARNING: Final = (

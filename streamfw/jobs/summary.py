@@ -24,8 +24,8 @@ from streamfw.util.task_names import HEAD_BYTES, arguments_in
 
 from .filters import FIRST_PAGE, STATES, JobFilter, filter_of
 from .keys import job_key, report_key
-from .kinds import JobRecord, Report
 from .ledger import job_of
+from .records import JobRecord, Report
 
 # Index entries that are counted; half as many for one name, which has only a part of the jobs.
 COUNT_BUDGET: Final = 500

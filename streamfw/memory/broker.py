@@ -30,7 +30,7 @@ from streamfw.broker import (
 from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.contracts.broadcasts import ListenerGroups, is_broadcast
-from streamfw.contracts.deprecated import released_flags
+from streamfw.contracts.legacy_brokers import released_flags
 from streamfw.contracts.limits import Rates, RateStore
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.contracts.store.marks import Marks, MarkStore
@@ -413,7 +413,7 @@ class MemoryConnection(
     async def open_windows(self, name: str) -> Sequence[str]:
         """Return the ids of the unique messages of a queue whose keys are still taken for a time window.
 
-        See `streamfw.discarding.stored`.
+        See `streamfw.discarding.delayed_messages`.
         """
         now = self._store.clock()
         return [
@@ -421,7 +421,7 @@ class MemoryConnection(
         ]
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None:
-        """End the time windows of these unique messages. See `streamfw.discarding.stored`."""
+        """End the time windows of these unique messages. See `streamfw.discarding.delayed_messages`."""
         self._store.end_windows(name, set(message_ids))
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:

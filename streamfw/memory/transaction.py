@@ -14,7 +14,7 @@ from streamfw.message import Outgoing, Placed
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals, too_late
 
-from .of_session import SessionUnit
+from .session_unit import SessionUnit
 from .store import MemoryStore
 
 

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.util.advice import text_remedy
 from streamfw.util.clock import wall_time
 from streamfw.util.conversions import exact_text
 from streamfw.util.refusal import UnsupportedMethod
+from streamfw.util.remedies import text_remedy
 
 if TYPE_CHECKING:
     from typing import TypeVar

@@ -27,7 +27,7 @@ from datetime import UTC, datetime
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from streamfw.contracts.slot import CURRENT_WORKER, current_call_options
+from streamfw.contracts.worker_state import CURRENT_WORKER, current_call_options
 from streamfw.errors.passwords import without_passwords
 from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
@@ -35,7 +35,7 @@ from streamfw.outcome import Ack, Alone, DeadLetter, Drop, Outcome, Reject, Retr
 from streamfw.util.printable import one_line, printable
 from streamfw.util.task_names import task_name_in
 
-from .handler_records import ORIGIN_FIELD
+from .handler_logs import ORIGIN_FIELD
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription

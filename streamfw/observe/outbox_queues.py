@@ -4,7 +4,7 @@ A broker has a *common* queue, ``outbox.NAME``. A *target's* queue adds ``.to-DI
 digest, and has messages that the broker refuses.
 
 Such a queue may have no group, and then looks like a misspelt name. But the queue holds committed messages, which must
-not be discarded. `streamfw.outbox.sharing` names these queues.
+not be discarded. `streamfw.outbox.routing` names these queues.
 """
 
 from __future__ import annotations

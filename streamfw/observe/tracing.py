@@ -16,7 +16,7 @@ import msgspec
 
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome, Release
-from streamfw.outcome.asking import answers_for
+from streamfw.outcome.call_result import answers_for
 from streamfw.outcome.reading import Answer
 from streamfw.vocabulary.middleware import Call, NextPublish
 

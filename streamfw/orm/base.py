@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import ClassVar, Final
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.contracts.store.sql import Loan, Origin, SqlStore
 from streamfw.contracts.store.transactions import Terms, Transactions, UnitOfWork

@@ -11,7 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.brokerkit.private.asgiref import LOCALS
 from streamfw.brokerkit.private.django import TRANSACTIONS
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.contracts.store.sql import Loan, Origin, in_thread
 from streamfw.orm.base import Orm

@@ -17,12 +17,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.private.asgiref import restore_locals
 from streamfw.brokerkit.private.pools import wrap_check
-from streamfw.brokerkit.store.host import in_handler_thread
-from streamfw.brokerkit.store.orm_waits import report_wait, send_as_round_trip, with_orm_watch
+from streamfw.brokerkit.store.orm_watch import report_wait, send_as_round_trip, with_orm_watch
+from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.sql import Loan, Undo
 from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
 from streamfw.orm.base import is_connection_closed
-from streamfw.outcome.asking import reason_to_undo, reraise_unless_success
+from streamfw.outcome.call_result import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import context_after_commit
 

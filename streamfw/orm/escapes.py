@@ -19,13 +19,13 @@ from contextvars import ContextVar
 from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.transactions import UnitOfWork
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION
 from streamfw.util.user_code import WAITING_CALLER, user_code_location
 
 from .current import HandlerTransaction, is_part_of
-from .effects import Effect, parse_statement
+from .statement_effects import Effect, parse_statement
 
 T = TypeVar("T")
 logger = logging.getLogger("streamfw")

@@ -31,8 +31,8 @@ from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION, surrounding_unit
 
-from .effects import Effect, parse_statement
 from .escapes import JOIN_REMEDY, OpenTransaction, Warnings, is_write, warn_in_handler
+from .statement_effects import Effect, parse_statement
 
 logger = logging.getLogger("streamfw")
 _SQLITE_IS_LOCKED: Final = (

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect
 
-from .effects import Effect, ParsedStatement
+from .statement_effects import Effect, ParsedStatement
 
 # Postgres lets only volatile functions write. Of those in C, such as random(), hardly any does.
 _POSTGRES_QUERY: Final = """select lower(p.proname) from pg_catalog.pg_proc p

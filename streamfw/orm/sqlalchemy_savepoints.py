@@ -14,7 +14,7 @@ from sqlalchemy import Connection, event, util
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.brokerkit.private.sqlalchemy import LentConnection
-from streamfw.brokerkit.store.host import in_handler_thread
+from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 

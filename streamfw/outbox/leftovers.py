@@ -9,7 +9,7 @@ from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerError
 
 from .outbox import queue_of
-from .sharing import RowRouter
+from .routing import RowRouter
 
 POLL_SECONDS = 15.0
 

@@ -22,12 +22,12 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.naming import APP_STORE
+from streamfw.brokerkit.store.store_name import APP_STORE
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError, Rejected
-from streamfw.inbox.publishes import new_stamp
+from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import (
     DUE,
     NO_HEADERS,
@@ -149,7 +149,7 @@ class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str | None = None
     unique: tuple[str, bool] | None = None  # the key, and whether it replaces
     reply: bool = False
-    stamp: str = ""  # see `streamfw.inbox.publishes`
+    stamp: str = ""  # see `streamfw.inbox.publish_marks`
     unheard: bool = False  # `Outgoing.allow_unroutable`
 
 

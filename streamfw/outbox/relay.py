@@ -34,9 +34,9 @@ from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Next
 
 from .delays import DelayAdjuster
-from .fates import SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
-from .held import HeldRowSender, SendResult
+from .failover import RelayFailover, SubscriberControl, is_outage
 from .held_names import concerns_only_name, may_succeed_soon
+from .held_queues import HeldRowSender, SendResult
 from .outbox import (
     KEEP_AGE_AFTER_SECONDS,
     Forward,
@@ -48,9 +48,9 @@ from .outbox import (
     with_age,
 )
 from .ownership import Origin, normalize_aliases
-from .reach import RelayFailover, SubscriberControl, is_outage
 from .refusals import RefusalTracker
-from .sharing import TARGET_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_target
+from .relay_results import SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
+from .routing import TARGET_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_target
 
 logger = logging.getLogger("streamfw")
 POLL_SECONDS = 3.0  # between two checks for rows without a relay

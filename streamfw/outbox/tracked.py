@@ -29,7 +29,7 @@ import msgspec
 from streamfw.broker import Health, UnitOfWork
 from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.store.naming import APP_STORE, resolve_store_name
+from streamfw.brokerkit.store.store_name import APP_STORE, resolve_store_name
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import ComponentUse, RunningApp, Sender, UsingSubscriber
 from streamfw.contracts.broadcasts import is_broadcast
@@ -38,20 +38,20 @@ from streamfw.contracts.store.relays import KnownRelay
 from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, PublishError, Rejected, Unavailable
 from streamfw.errors.publishes import reported_by_caller
-from streamfw.inbox.publishes import new_stamp
+from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.util.conversions import app_name_text
 from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
-from .acknowledging import Acknowledger, receipt_of
+from .acknowledger import Acknowledger, receipt_of
 from .delays import DelayAdjuster
-from .finished import FinishedPublishes
+from .finished_publishes import FinishedPublishes
+from .full_queue_throttle import FullQueueThrottle
 from .held_names import is_queue_full
 from .outbox import restore_message, row_of
 from .ownership import UNNAMED_APP, Origin, alias_mistakes, normalize_aliases, serves, target_of
-from .probes import FullQueueThrottle
 from .refusals import RefusalTracker
 
 logger = logging.getLogger("streamfw")

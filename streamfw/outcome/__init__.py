@@ -26,8 +26,8 @@ from streamfw.errors import (
     BrokerError,
 )
 from streamfw.errors.tracebacks import summary_of
-from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import seconds_of
+from streamfw.util.remedies import not_seconds_error
 
 __all__ = [
     "ACK",

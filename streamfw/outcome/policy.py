@@ -13,15 +13,15 @@ from typing import Final, TypeAlias, TypedDict
 
 from msgspec.structs import replace
 
-from streamfw.errors.task_methods import explain_task_method
+from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.errors.unawaited import blame_for_missing_await, warn_of_unused_work
 from streamfw.message import ERROR_PLACE, TRACEBACK, Message
 from streamfw.outcome import ACK, SETTLED, Alone, Backoff, DeadLetter, ErrorRule, Outcome, Release, Retry, with_details
 from streamfw.util.printable import one_line
 
-from .deciding import Ending, Options, Verdict, decide, rule_for
 from .reading import is_value, read
+from .verdicts import Ending, Options, Verdict, decide, rule_for
 
 logger = logging.getLogger("streamfw")
 # A limit is needed, because a source may reclaim a message that was to run again.

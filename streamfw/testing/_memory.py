@@ -51,11 +51,11 @@ from streamfw.message import Outgoing
 from streamfw.outcome import ACK, Ack, Outcome
 
 from ._broker_fields import Arrival, SourceWithFields, has_fields
-from ._of_caller import FakeCallerUnit, UncommittedPublishes
+from ._caller_transactions import FakeCallerUnit, UncommittedPublishes
+from ._memory_log import JournalContent, MemoryJournal, MemoryLog
+from ._memory_rows import MemoryRows
 from ._routes import SubscriptionRoutes
 from ._savepoints import follow_savepoints
-from ._shared import JournalContent, MemoryJournal, MemoryLog
-from ._tables import MemoryRows
 
 TransactionFactory = Callable[[], AbstractAsyncContextManager[object]]
 logger = logging.getLogger("streamfw")

@@ -16,18 +16,18 @@ from typing import Any, Generic, TypeVar
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
 from streamfw.codec import decoded
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.store.outbox import Emitting
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.errors import PublishError, Unroutable
-from streamfw.errors.endings import ends_app
+from streamfw.errors.fatal_errors import ends_app
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
 from streamfw.outbox.outbox import is_waiting_row, queue_of, restore_message
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Release
-from streamfw.outcome.deciding import Ending
+from streamfw.outcome.verdicts import Ending
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 

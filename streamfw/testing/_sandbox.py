@@ -38,12 +38,12 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
-from streamfw.util.waiting import run_in_loop, start_thread
+from streamfw.util.sync_bridge import run_in_loop, start_thread
 
+from ._app_copies import CopyHost, HostedBroker, await_in_loop
+from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
 from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
-from ._guests import CopyHost, HostedBroker, await_in_loop
-from ._kept_records import JobRecords
-from ._lent import ORIGINAL_BROKERS, broker_config_of
+from ._job_records import JobRecords
 from ._memory import FakeBroker
 
 logger = logging.getLogger("streamfw")

@@ -11,7 +11,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from streamfw.brokerkit.private.others import without_proxy
+from streamfw.brokerkit.private.other_libraries import without_proxy
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 

@@ -23,8 +23,8 @@ from typing import Any
 from streamfw.broker import Delivery
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.working.batch_workers import BatchWorkerPool
-from streamfw.engine.runtime.working.workers import WorkerPool, WorkerState
+from streamfw.engine.runtime.worker_pool import WorkerPool, WorkerState
+from streamfw.engine.runtime.worker_pool_batches import BatchWorkerPool
 from streamfw.errors import StreamError
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry

@@ -14,32 +14,32 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from streamfw.app import App
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.parameters.providers import OVERRIDES
-from streamfw.engine.runtime.fetching.fetcher import Fetcher
-from streamfw.engine.runtime.state.plan import PumpPlan
-from streamfw.engine.runtime.working.workers import WorkerPool
+from streamfw.engine.runtime.fetcher import Fetcher
+from streamfw.engine.runtime.pump_plan import PumpPlan
+from streamfw.engine.runtime.worker_pool import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
-from streamfw.errors.task_methods import explain_task_method
+from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.integrations.asgi import TESTED
 from streamfw.jobs.keeper import JobMonitor
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import Outcome
 from streamfw.unit_of_work import current_unit, outside_transaction
-from streamfw.util.advice import not_seconds_error
 from streamfw.util.cancellation import wait_despite_cancellation
 from streamfw.util.refusal import UnsupportedMethod
+from streamfw.util.remedies import not_seconds_error
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from ._callers import CallerPublishes
+from ._app_overrides import StateGiven, bind_state, broker_config_of, check_delivery_fields, override_app
+from ._caller_publishes import CallerPublishes
 from ._clock import SLACK_SECONDS, VirtualClock
 from ._failures import HandlerFailures
-from ._lent import StateGiven, bind_state, broker_config_of, check_delivery_fields, override_app
 from ._memory import FakeBroker, TransactionFactory
 from ._observations import Observations
+from ._pending_rows import describe_pending_rows
 from ._records import DeliveryRecord, PublishRecorder, SentMessage, SubscriberRecorder
 from ._sandbox import host_other_apps
-from ._table_work import describe_pending_rows
 from ._work import ExpectedMessages, NotSettled, WorkTracker
 
 ErrorT = TypeVar("ErrorT", bound=BaseException)

@@ -16,23 +16,23 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast
 
 from streamfw.app import App
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import with_thread_connection
 from streamfw.errors import NotRunning, ReplyTimeout, Unsupported
 from streamfw.jobs import Jobs
 from streamfw.util.lazy_text import with_active_language
 from streamfw.util.refusal import UnsupportedMethod
-from streamfw.util.waiting import TEST_LOOPS, run_in_this_thread
+from streamfw.util.sync_bridge import TEST_LOOPS, run_in_this_thread
 from streamfw.vocabulary.publish_options import PublishOptions
 
+from ._app_overrides import StateGiven
+from ._call_queue import ThreadOfTest
 from ._clock import real_time
-from ._host import ThreadOfTest
-from ._hosted import AnyTransactionFactory, HostedTestApp
-from ._lent import StateGiven
-from ._libraries import check_libraries, route_thread_sensitive_calls
+from ._hosted_app import AnyTransactionFactory, HostedTestApp
 from ._observations import Observations
 from ._records import SentMessage
+from ._thread_adapters import check_libraries, route_thread_sensitive_calls
 
 E = TypeVar("E", bound=BaseException)
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from streamfw.broker import Order
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit
 from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
-from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import enum_value, exact_text, name_text
 from streamfw.util.functions import ATTRIBUTE, RunIn, name_of
+from streamfw.util.remedies import not_seconds_error
 
 from .cases import Case, Cases
 from .middleware import Middleware

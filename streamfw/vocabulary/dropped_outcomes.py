@@ -18,7 +18,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, TypeVar
 
-from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.errors import PublishError
 from streamfw.errors.tracebacks import summary_of
 from streamfw.errors.unawaited import unstarted_coroutines
@@ -26,8 +26,8 @@ from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.outcome import Outcome, Release
 from streamfw.outcome.reading import DELIBERATE, is_outcome_or_error, read
 from streamfw.util.functions import function_of, location_of, name_of
+from streamfw.util.log_throttle import LogThrottle
 from streamfw.util.printable import one_line
-from streamfw.util.seldom import LogThrottle
 
 from .missing_awaits import check_not_dropped, with_await_check
 

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from typing import Any, TypeAlias
 
-from streamfw.errors.endings import ends_app
+from streamfw.errors.fatal_errors import ends_app
 from streamfw.message import MessageBatch, Outgoing
 from streamfw.outcome.reading import is_per_element, raised_for_whole_batch, returned_for_whole_batch
 

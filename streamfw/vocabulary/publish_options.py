@@ -11,7 +11,7 @@ from uuid import UUID
 
 from streamfw.codec import Codec
 from streamfw.contracts.routing import ROUTING_KEY, is_routing_key
-from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.errors import CodecUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import (
     CONTENT_TYPE,
@@ -28,10 +28,10 @@ from streamfw.message import (
     new_message_id,
     with_due,
 )
-from streamfw.util.advice import key_remedy, seconds_remedy, text_remedy
 from streamfw.util.conversions import exact_text, id_text, seconds_of
 from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
-from streamfw.util.near import near
+from streamfw.util.remedies import key_remedy, seconds_remedy, text_remedy
+from streamfw.util.suggestions import near
 
 from .declaration import declarations
 from .sizes import LONGEST, check_sizes

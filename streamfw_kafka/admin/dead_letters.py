@@ -52,9 +52,9 @@ from streamfw_kafka.protocol.records import key_of, message_id_of, number_in, vi
 
 from .access import GROUP_RIGHTS_HINT
 from .cluster import Cluster
+from .compaction import MAX_SEARCHED_OFFSETS, OriginalRecord, find_maybe_outdated
 from .group_status import SELECTIVE_WORD, is_hidden
 from .groups import partitions_of, visible_retry_topic
-from .later_records import MAX_SEARCHED_OFFSETS, OriginalRecord, find_maybe_outdated
 from .mirrors import MIRROR_SUFFIX, mirrors_in_use, read_mirrors, read_mirrors_or_warn
 
 DEAD_SINCE: Final = "streamfw-dead-since"

@@ -21,7 +21,7 @@ from aiokafka import TopicPartition
 from streamfw.contracts.administration import Detail
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_kafka.protocol.attempts import AttemptNotes
-from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.finished_offsets import finished_in
 
 from .access import GROUP_RIGHTS_HINT
 from .cluster import Cluster, GroupDescription, Leaders

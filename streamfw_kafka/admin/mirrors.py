@@ -23,7 +23,7 @@ from aiokafka import TopicPartition
 
 from streamfw.contracts.logs import Progress
 from streamfw.errors import BrokerRefused
-from streamfw_kafka.protocol.finished import finished_in, finished_word
+from streamfw_kafka.protocol.finished_offsets import finished_in, finished_word
 
 from .cluster import Cluster
 

@@ -23,7 +23,7 @@ from streamfw.broker import QueueStatus, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.message import Message
 from streamfw.util.cancellation import ended
-from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.finished_offsets import finished_in
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.settings import is_legal_name
 from streamfw_kafka.topic import topic_of

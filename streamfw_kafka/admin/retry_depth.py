@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from streamfw_kafka.protocol.attempts import AttemptNotes
-from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.finished_offsets import finished_in
 from streamfw_kafka.protocol.records import NOT_BEFORE, number_in, visible_headers
 
 from .group_status import parse_commit_facts

@@ -28,7 +28,7 @@ from streamfw.cli.output import (
     say_json,
     table,
 )
-from streamfw.cli.typer_help import Program
+from streamfw.cli.typer_program import Program
 from streamfw.util.printable import one_line
 from streamfw_kafka.admin.group_status import GroupPartition, GroupStatus
 from streamfw_kafka.broker import KafkaBroker

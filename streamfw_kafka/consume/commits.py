@@ -30,7 +30,7 @@ from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.settings import Settings
 
-from .pace import CommitLimits
+from .commit_limits import CommitLimits
 from .partition import OwnedPartition
 
 log = logging.getLogger("streamfw.kafka")

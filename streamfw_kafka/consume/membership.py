@@ -53,8 +53,8 @@ from streamfw.broker import Subscription
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_kafka.errors import translate_error
-from streamfw_kafka.protocol.epochs import FetchGuard, LastBatch
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
+from streamfw_kafka.protocol.leader_epochs import FetchGuard, LastBatch
 from streamfw_kafka.settings import Settings
 
 from .commits import Committer

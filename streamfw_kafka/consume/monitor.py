@@ -35,7 +35,7 @@ from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.log_reader import record_at
 from streamfw_kafka.protocol.records import message_id_of
 
-from .joining import GroupJoiner
+from .group_joiner import GroupJoiner
 from .membership import Membership
 from .partition import OwnedPartition
 

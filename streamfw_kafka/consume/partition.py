@@ -17,14 +17,14 @@ from streamfw.contracts.logs import ONLY_FOR, is_for
 from streamfw.message import EXPIRES, NO_HEADERS, ORIGIN_OFFSET, ORIGIN_PARTITION, REPLY_TO, TOMBSTONE, Headers
 from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.protocol.attempts import AttemptNotes
-from streamfw_kafka.protocol.epochs import NO_EPOCH, LastBatch
-from streamfw_kafka.protocol.finished import (
+from streamfw_kafka.protocol.finished_offsets import (
     MAX_MAPPED_OFFSETS,
     TEXT_LENGTH_LIMITS,
     finished_in,
     finished_word,
     offsets_within,
 )
+from streamfw_kafka.protocol.leader_epochs import NO_EPOCH, LastBatch
 from streamfw_kafka.protocol.records import key_of, message_id_in, visible_headers
 
 DeliveryFactory = Callable[["OwnedPartition", Iterable[Any]], "list[KafkaDelivery]"]

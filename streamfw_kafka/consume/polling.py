@@ -18,8 +18,8 @@ from aiokafka import TopicPartition
 
 from streamfw_kafka.protocol.group_consumer import NO_PARTITION, GroupConsumer
 
-from .damaged import DamagedPartitions
-from .joining import GroupJoiner
+from .damaged_partitions import DamagedPartitions
+from .group_joiner import GroupJoiner
 from .membership import Membership
 from .partition import KafkaDelivery
 from .retry_topic import LongDelayRewriter, WaitingRetries

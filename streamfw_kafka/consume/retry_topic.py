@@ -34,7 +34,7 @@ from streamfw.util.printable import one_line
 from streamfw_kafka.protocol.records import NOT_BEFORE, number_in
 from streamfw_kafka.publish.publisher import estimate_size
 
-from .joining import GroupJoiner
+from .group_joiner import GroupJoiner
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
 from .retention import ASSUMED_RETENTION_SECONDS

@@ -44,13 +44,13 @@ from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.attempts import AttemptState
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 
-from .damaged import DamagedPartitions
-from .joining import GroupJoiner
+from .crash_recovery import MAX_READ_AHEAD, CrashRecovery
+from .damaged_partitions import DamagedPartitions
+from .group_joiner import GroupJoiner
 from .membership import Membership, holds_back
 from .monitor import SourceMonitor
 from .partition import KafkaDelivery, OwnedPartition, delivery_factory
 from .polling import MAX_RECORDS_PER_POLL, POLL_SECONDS, PartitionPoller, ReadAhead, Records
-from .recovery import MAX_READ_AHEAD, CrashRecovery
 from .retry_topic import RetryWriter, WaitingRetries
 from .transactions import KafkaTransaction
 
@@ -355,9 +355,9 @@ class KafkaSource(Source):
                 self.group.committer.progress.set()
             if unresolved := partition.watermark.resolve_all(settled) if partition.is_live else settled:
                 by_offset = {
-                    delivery.offset: delivery  # type: ignore[attr-defined]
+                    candidate.offset: candidate  # type: ignore[attr-defined]
                     for settlement in settlements
-                    if (delivery := settlement.delivery).owned_partition is partition  # type: ignore[attr-defined]
+                    if (candidate := settlement.delivery).owned_partition is partition  # type: ignore[attr-defined]
                 }
                 errors += [self._settle_error(by_offset[offset]) for offset in unresolved]
         self.group.committer.record_settled(len(settlements))

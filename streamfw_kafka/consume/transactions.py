@@ -55,8 +55,8 @@ from streamfw.unit_of_work import too_late
 from streamfw.util.conversions import exact_text
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error, translate_error
-from streamfw_kafka.protocol.clients import longest_throttle, use_links
-from streamfw_kafka.protocol.finished import TEXT_LENGTH_LIMITS
+from streamfw_kafka.protocol.client_patches import longest_throttle, use_links
+from streamfw_kafka.protocol.finished_offsets import TEXT_LENGTH_LIMITS
 from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.records import KEY_HASHES
 from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProducerIdRequest
@@ -65,7 +65,7 @@ from streamfw_kafka.settings import Settings, client_arguments
 
 from .membership import Membership
 from .partition import UNKNOWN, KafkaDelivery, OwnedPartition
-from .undoing import CURRENT_CALLS, UndoingProducer
+from .undoing_producer import CURRENT_CALLS, UndoingProducer
 
 log = logging.getLogger("streamfw.kafka")
 

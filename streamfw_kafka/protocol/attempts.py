@@ -36,7 +36,7 @@ import msgspec
 
 from streamfw.brokerkit.suspects import ALONE, SURVIVED
 
-from .finished import inflated
+from .finished_offsets import inflated
 
 FORMAT_VERSION: Final = 2
 GUILTY_CRASH_COUNT: Final = 6

@@ -28,7 +28,7 @@ from aiokafka.protocol.types import (
 
 from streamfw_kafka.errors import response_error
 
-from .epochs import NO_EPOCH, with_epoch
+from .leader_epochs import NO_EPOCH, with_epoch
 from .nodes import by_topic
 from .requests import Request, RequestStruct
 

@@ -23,9 +23,9 @@ from aiokafka.errors import GroupCoordinatorNotAvailableError, KafkaError, NotCo
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
-from .buffers import FetchBuffers, RecordConverter
-from .clients import longest_throttle
+from .client_patches import longest_throttle
 from .committed_offsets import UNSTABLE_RETRY_SECONDS, StableOffsetFetchRequest, parse_offsets
+from .fetch_buffers import FetchBuffers, RecordConverter
 from .nodes import by_topic
 from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 

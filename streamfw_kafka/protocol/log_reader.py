@@ -12,11 +12,11 @@ from aiokafka.errors import KafkaError
 
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_kafka.errors import translate_error
-from streamfw_kafka.private import CONSUMING
+from streamfw_kafka.private_parts import CONSUMING
 from streamfw_kafka.settings import Settings, client_arguments
 
-from .buffers import FetchBuffers
-from .clients import longest_throttle, use_links
+from .client_patches import longest_throttle, use_links
+from .fetch_buffers import FetchBuffers
 from .nodes import Nodes
 from .undecodable_headers import tolerate_undecodable_headers
 

@@ -42,14 +42,14 @@ from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import partitions_of, resolve_position
 from streamfw_kafka.admin.mirrors import Mirror, mirrors_in_use, progress_of_commit, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import NO_ID, fetch_topic_id
-from streamfw_kafka.protocol import epochs
-from streamfw_kafka.protocol.finished import MAX_MAPPED_OFFSETS, TEXT_LENGTH_LIMITS, offsets_within
+from streamfw_kafka.protocol import leader_epochs
+from streamfw_kafka.protocol.finished_offsets import MAX_MAPPED_OFFSETS, TEXT_LENGTH_LIMITS, offsets_within
 from streamfw_kafka.protocol.link import LinkConnector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
 from streamfw_kafka.protocol.requests import MetadataRequest
 from streamfw_kafka.topic import Topic
 
-from .chunks import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache
+from .chunk_cache import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -331,7 +331,7 @@ class TopicLog(ReadableLog):
         """Return the addresses from which partitions have lost records that were scanned.
 
         `terms` has the leader epoch before each address. The leaders are asked whether it still reaches that far; see
-        `epochs`.
+        `leader_epochs`.
         """
         terms_by_leader: dict[int, dict[int, int]] = {}
         for address, term in terms.items():
@@ -348,7 +348,7 @@ class TopicLog(ReadableLog):
             raise
         if not reused:
             self._next_term_check |= {
-                address >> OFFSET_BITS: self._loop.time() + epochs.IDLE_CHECK_SECONDS for address in terms
+                address >> OFFSET_BITS: self._loop.time() + leader_epochs.IDLE_CHECK_SECONDS for address in terms
             }
         return reused
 

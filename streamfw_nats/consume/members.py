@@ -30,7 +30,7 @@ class Membership:
         self._group = group
         self.me = GroupMember(secrets.token_hex(8), term, ordered)
         self.others: list[GroupMember] = []
-        self.is_other_sweeping = False  # see `recovery`
+        self.is_other_sweeping = False  # see `gap_recovery`
         self._key = f"member.{self.me.name}"
         self._seen_revisions: dict[str, tuple[int, float]] = {}  # the revision of each key, and since when it is known
         self._lock_revision = 0  # of our last write of the lock, or 0 without the lock

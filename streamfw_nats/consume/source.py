@@ -44,12 +44,12 @@ from streamfw_nats.names import NatsConsumer, is_stray_dead_letter
 from streamfw_nats.topology import Topology
 
 from .claims import Claims
-from .crashes import POLL_SECONDS, CrashRecovery
+from .crash_recovery import POLL_SECONDS, CrashRecovery
 from .delivery import NatsDelivery
+from .gap_recovery import GapRecovery
 from .lease import SourceLease
 from .members import Membership
 from .pulls import Puller
-from .recovery import GapRecovery
 
 TICK_SECONDS: Final = 0.25  # between two rounds of maintenance, and two checks of the lock by a standby
 _MAX_PULL_SECONDS: Final = 5.0

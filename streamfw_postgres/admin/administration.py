@@ -27,14 +27,14 @@ from streamfw.features.shared.handover import forget_group, mark_forgotten
 from streamfw.features.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
 from streamfw.message import Message, Outgoing
 from streamfw_postgres.access import DatabaseAccess
-from streamfw_postgres.log.reading import OpenLog
-from streamfw_postgres.log.table import LogTable
+from streamfw_postgres.log.log_table import LogTable
+from streamfw_postgres.log.open_log import OpenLog
 from streamfw_postgres.log.tables import INTAKE
-from streamfw_postgres.own.opening import OwnTables
+from streamfw_postgres.own_tables.opening import OwnTables
 from streamfw_postgres.shared.store import PostgresLogs
 from streamfw_postgres.wal.change import LogSource
 
-from .commands import PostgresStandardQueues, PostgresTableQueues
+from .queue_commands import PostgresStandardQueues, PostgresTableQueues
 
 # If a shared group and a queue have the same name and group, commands add this suffix to the shared group's name.
 _LOG_GROUP_SUFFIX: Final = " (log)"

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from streamfw.contracts.administration import LogStatus
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.wal.change import Wal
-from streamfw_postgres.wal.copying import ORIGIN_SQL
+from streamfw_postgres.wal.copier import ORIGIN_SQL
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.tables import PublishedTable, describe_table
 

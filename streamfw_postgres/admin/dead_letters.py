@@ -25,7 +25,7 @@ import asyncpg
 import msgspec
 
 from streamfw.broker import DeadLetters
-from streamfw.brokerkit.own_tables.letters import copied_row
+from streamfw.brokerkit.own_tables.dead_letters import copied_row
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.administration import LETTERS_PER_PAGE
 from streamfw.contracts.logs import ONLY_FOR, only_for
@@ -37,7 +37,7 @@ from streamfw_postgres.schema.content import content_select_list, insert_sql
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .restoring import RowRestorer
+from .row_restorer import RowRestorer
 
 _REQUEUE_BATCH_SIZE = 500
 Origin: TypeAlias = tuple[str, str]

@@ -12,7 +12,7 @@ import msgspec
 
 from streamfw.brokerkit.leases.rows import new_token
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.consume.range_starts import ClaimCursors
+from streamfw_postgres.consume.claim_cursors import ClaimCursors
 from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

@@ -16,16 +16,16 @@ import msgspec
 
 from streamfw.broker import DeadLetters, QueueStatus
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.commands import as_dead_letter, collect_statuses, refuse_if_not_pending
+from streamfw.brokerkit.own_tables.admin_logic import as_dead_letter, collect_statuses, refuse_if_not_pending
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
 from streamfw.contracts.administration import LETTERS_PER_PAGE, RetryingMessage
 from streamfw.message import Message
-from streamfw_postgres.own.catalog import read_table_info
-from streamfw_postgres.own.checks import check_columns
-from streamfw_postgres.own.claims import ClaimSql
-from streamfw_postgres.own.sql import NOW, TableSql, all_of, embeddable
+from streamfw_postgres.own_tables.catalog import read_table_info
+from streamfw_postgres.own_tables.checks import check_columns
+from streamfw_postgres.own_tables.claims import ClaimSql
+from streamfw_postgres.own_tables.sql import NOW, TableSql, all_of, embeddable
 from streamfw_postgres.publish.notifications import wake_address
-from streamfw_postgres.publish.storing import Fetch
+from streamfw_postgres.publish.transaction_store import Fetch
 from streamfw_postgres.schema.headers import decode_or_empty
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

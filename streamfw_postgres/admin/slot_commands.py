@@ -23,9 +23,9 @@ from streamfw_postgres.wal.setup import DROP_SLOT_SQL, create_missing, plan_slot
 from streamfw_postgres.wal.slot_records import SLOT_MIGRATIONS, SlotRecords
 from streamfw_postgres.wal.table_copies import COPY_MIGRATIONS, REPEAT_SQL
 
-from .log_groups import read_wal_group_statuses
 from .shard_names import slot_with_its_shards
 from .slots import ListedSlot, SlotListing, list_slots, slot_detail
+from .wal_groups import read_wal_group_statuses
 
 
 def _wal_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource, str]]:

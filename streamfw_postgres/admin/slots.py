@@ -12,8 +12,8 @@ from msgspec.structs import asdict, replace
 from streamfw.contracts.administration import Detail
 from streamfw.observe.findings import as_sentence
 from streamfw.util.quantities import format_mebibytes
+from streamfw_postgres.wal.abandoned_slots import abandoned_on_primary, describe_abandoned_slot
 from streamfw_postgres.wal.gaps import Gap, describe_gaps
-from streamfw_postgres.wal.old_slots import abandoned_on_primary, describe_abandoned_slot
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.setup import SlotStatus, read_slots
 

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.administration import Finished, MessageHistory, Pausing
 from streamfw_postgres.access import DatabaseAccess
-from streamfw_postgres.history.reading import read_history
+from streamfw_postgres.history.reader import read_history
 from streamfw_postgres.history.tables import HISTORY
 from streamfw_postgres.schema.identifiers import with_schema
 
-from .commands import table_refusal
 from .explain import Explained, explain
+from .queue_commands import table_refusal
 from .queues import pause_groups
 from .status import Status, read_status
 

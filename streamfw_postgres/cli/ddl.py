@@ -12,7 +12,7 @@ from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.config.reading import read
 from streamfw.util.printable import one_line, printable
 from streamfw_postgres.broker import PostgresBroker
-from streamfw_postgres.own.ddl import build_ddl, default_table
+from streamfw_postgres.own_tables.ddl import build_ddl, default_table
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA
 
 from . import POSTGRES

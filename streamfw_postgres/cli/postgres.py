@@ -9,7 +9,6 @@ from typing import Annotated
 import msgspec
 import typer
 
-from streamfw.cli.advice import suggest_command
 from streamfw.cli.brokers import Place, built_of, require_queue, subscriptions_of
 from streamfw.cli.output import (
     AppOption,
@@ -29,7 +28,8 @@ from streamfw.cli.output import (
 )
 from streamfw.cli.pause import set_paused
 from streamfw.cli.peek import resolve_subscription
-from streamfw.cli.typer_help import Program
+from streamfw.cli.suggested_commands import suggest_command
+from streamfw.cli.typer_program import Program
 from streamfw.errors import BrokerRefused
 from streamfw.util.printable import one_line
 from streamfw_postgres.admin.explain import Explained

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting, warn_of_placeholders
-from streamfw.cli.typer_help import Program
+from streamfw.cli.typer_program import Program
 from streamfw.config.reading import read
 from streamfw.features.sqs.queues import Options
 from streamfw.features.sqs.signatures import parse_keys

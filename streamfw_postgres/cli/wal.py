@@ -9,7 +9,6 @@ from typing import Annotated
 
 import typer
 
-from streamfw.cli.advice import suggest_command
 from streamfw.cli.brokers import places_to_change
 from streamfw.cli.output import (
     AppOption,
@@ -25,6 +24,7 @@ from streamfw.cli.output import (
     say_json,
     table,
 )
+from streamfw.cli.suggested_commands import suggest_command
 from streamfw.observe.findings import as_sentence
 from streamfw.util.printable import printable
 from streamfw.util.quantities import format_mebibytes

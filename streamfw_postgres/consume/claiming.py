@@ -16,21 +16,21 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claims
-from streamfw.brokerkit.leases.outcomes import OutcomeWriter
+from streamfw.brokerkit.leases.lock_waiters import QueueEntry, QueuePosition
+from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
 from streamfw.brokerkit.leases.table import BACK, TableStatements
-from streamfw.brokerkit.leases.waiters import QueueEntry, QueuePosition
 from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 
+from .claim_cursors import ClaimCursors
+from .claim_deadlines import ClaimDeadlines
 from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
 from .keyed_claims import KeyedClaims
-from .late_claims import ClaimDeadlines
-from .range_starts import ClaimCursors
 from .statements import ABOVE_ALL_PRIORITIES, Statements
 from .timing import TickFindings
 

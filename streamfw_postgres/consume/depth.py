@@ -10,7 +10,7 @@ from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.util.pace import MeasurementPace
 
-from .upkeep import SourceMaintenance
+from .maintenance import SourceMaintenance
 
 _INTERVAL_SECONDS: Final = 5.0  # between two measurements
 MAX_COUNTED_MESSAGES: Final = 100_000  # counting stops here, because it reads the index

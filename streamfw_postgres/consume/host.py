@@ -14,9 +14,9 @@ from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 from streamfw_postgres.settings import Settings
 
+from .maintenance import SourceMaintenance
 from .polling import Poller
 from .statements import Statements
-from .upkeep import SourceMaintenance
 
 __all__ = ["PublishesInTransaction", "SourceHost"]
 

@@ -21,7 +21,7 @@ import msgspec
 
 from streamfw_postgres.schema.fair import FIRST_TURN, LAST_TURN
 
-from .range_starts import ClaimCursors, range_and_position
+from .claim_cursors import ClaimCursors, range_and_position
 
 
 class ClaimReport(msgspec.Struct):

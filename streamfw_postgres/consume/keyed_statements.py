@@ -10,8 +10,8 @@ on them. A *hold* is a row of the table ``held_key``, which stops a key until it
 from __future__ import annotations
 
 from streamfw_postgres.schema.fair import FIRST_TURN
-from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.schema.row_ages import requeued_mark_sql
+from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
 
 
 def in_shards(shards: str) -> str:

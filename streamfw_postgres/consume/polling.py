@@ -21,7 +21,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
+from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.sessions.shared import SharedConnection
 
 from .timing import BURST_SECONDS

@@ -32,24 +32,24 @@ from streamfw_postgres.history.tables import KEEP_HISTORY_SQL
 from streamfw_postgres.queue import OutboxQueue, Queue, history_of
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.schema.members import ALL_SHARDS
+from streamfw_postgres.schema.shards import ALL_SHARDS
 from streamfw_postgres.sessions.pool import HandlerPool
 from streamfw_postgres.sessions.shared import SharedConnection
 
+from .claim_cursors import ClaimCursors
 from .claiming import Claimer
 from .deliveries import PostgresDelivery
 from .depth import DepthGauge
-from .due import DueMessages
+from .due_rows import DueMessages
 from .host import PublishesInTransaction, SourceHost
 from .keyed_claims import KeyedClaims
 from .keyed_starts import KeyedCursors
 from .neighbours import NeighbourCheck
 from .polling import STANDS_BY, PollRequest
-from .range_starts import ClaimCursors
+from .queue_scanner import QueueScanner
 from .settling import LOCK_TIMEOUT, MessageTable
 from .shards import ShardMembership
 from .statements import Statements
-from .ticks import QueueScanner
 from .timing import QueueTiming
 from .transaction import HandlerTransaction, QueueFacts
 

@@ -21,8 +21,8 @@ from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .deliveries import PostgresDelivery
+from .maintenance import SourceMaintenance
 from .statements import Statements
-from .upkeep import SourceMaintenance
 
 __all__ = ["LOCK_TIMEOUT", "MessageTable"]
 

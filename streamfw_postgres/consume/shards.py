@@ -29,7 +29,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from streamfw.brokerkit.leases.keeping import keep_leaving, keep_renewing
+from streamfw.brokerkit.leases.heartbeat import keep_leaving, keep_renewing
 from streamfw.brokerkit.leases.rows import OpenRows, new_token
 from streamfw.brokerkit.leases.term import RENEW_AFTER, VALID_FOR, renewal_retry_delay
 from streamfw.brokerkit.trouble import Trouble
@@ -39,8 +39,8 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .deliveries import PostgresDelivery
+from .maintenance import SourceMaintenance
 from .statements import Statements
-from .upkeep import SourceMaintenance
 
 log = logging.getLogger("streamfw.postgres")
 _MIN_RENEWAL_GAP_SECONDS = 0.02  # between two exchanges with the server

@@ -27,7 +27,6 @@ from streamfw_postgres.schema.fair import (
     RESTART_TURNS_SQL,
 )
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, with_schema
-from streamfw_postgres.schema.members import SHARD_SQL
 from streamfw_postgres.schema.row_ages import (
     DUE_SINCE_SQL,
     OUTBOX_DUE_SINCE_SQL,
@@ -36,9 +35,10 @@ from streamfw_postgres.schema.row_ages import (
     requeued_mark_sql,
 )
 from streamfw_postgres.schema.row_states import COUNT_HELD_KEYS_SQL, IS_CLAIMED_SQL, LOCKS_SQL
+from streamfw_postgres.schema.shards import SHARD_SQL
 
 from . import keyed_statements as keyed
-from .late_claims import one_unless_late_sql
+from .claim_deadlines import one_unless_late_sql
 
 __all__ = ["ABANDONED", "ABOVE_ALL_PRIORITIES", "HISTORY_OUTCOME", "NOT_PAUSED", "SETTLE_OTHERS", "Statements"]
 

@@ -34,7 +34,7 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from streamfw.brokerkit.leases.timing import ClaimState
+from streamfw.brokerkit.leases.claim_state import ClaimState
 
 BURST_SECONDS = 0.06  # how long a burst lasts after its latest sign
 RELAY_SPACING_SECONDS = 0.016  # a relay pays a claim, a request to its broker and a delete, however few rows it has

@@ -4,6 +4,6 @@ An encoder is compiled once per description of a table. Most changes are inserts
 the rest of their message is a template, into which only the row and its key are put.
 """
 
-from .forms import Envelope
+from .encoders import Envelope
 
 __all__ = ["Envelope"]

@@ -21,7 +21,7 @@ from streamfw_postgres.wal.values import Writer
 
 from .catalog import TableFacts
 from .debezium_types import STRING, Decimals, Schema, connect_type, default_of, logical_type, schema, struct_of
-from .forms import INSERT_OPERATIONS, MessageContent
+from .encoders import INSERT_OPERATIONS, MessageContent
 
 _encode: Final = msgspec.json.encode
 _RUN_ID: Final = str(uuid.uuid4())

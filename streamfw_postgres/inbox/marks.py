@@ -23,7 +23,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.store.transaction import PostgresUnit
 
-from .early import EarlyMarks, MarkRow
+from .early_marks import EarlyMarks, MarkRow
 from .status import InboxStatus, read_inbox_status
 from .tables import INBOX, InboxStatements
 

@@ -21,10 +21,10 @@ from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.outbox.addresses import PostgresAddresses
-from streamfw_postgres.publish.callers import CallerTransaction
-from streamfw_postgres.publish.changes import WaitingMessages
+from streamfw_postgres.publish.caller_transaction import CallerTransaction
 from streamfw_postgres.publish.encoding import encode_content
-from streamfw_postgres.publish.storing import Fetch
+from streamfw_postgres.publish.transaction_store import Fetch
+from streamfw_postgres.publish.waiting_messages import WaitingMessages
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.migrations import MigrationSeries
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

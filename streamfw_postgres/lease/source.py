@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.brokerkit.leases.waiters import LockWaiters
+from streamfw.brokerkit.leases.lock_waiters import LockWaiters
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.queue_source import QueueSource

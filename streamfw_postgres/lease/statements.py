@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.consume.late_claims import one_unless_late_sql
-from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
+from streamfw_postgres.consume.claim_deadlines import one_unless_late_sql
+from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
 
 _QUEUE_SUBSCRIPT = "[array_position($3::int[], m.consumer)]"  # picks a parameter's value for the queue of row m
 # Unlike a clock, these counters do not mistake a busy server for a long scan. Under a long transaction, each dead entry

@@ -13,7 +13,7 @@ from streamfw.brokerkit.store.callers import may_use_unverified, wrong_database_
 from streamfw.errors import BrokerError
 from streamfw.util.addresses import same_broker
 from streamfw.util.cancellation import to_its_end
-from streamfw.util.waiting import await_with_loop
+from streamfw.util.sync_bridge import await_with_loop
 from streamfw_postgres.addresses import address_of_dsn, database_address
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

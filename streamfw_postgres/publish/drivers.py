@@ -21,7 +21,7 @@ from streamfw.brokerkit.store.callers import (
 )
 from streamfw.errors import Unsupported
 
-from .storing import Fetch
+from .transaction_store import Fetch
 
 DatabaseLocation: TypeAlias = tuple[str, int, str]
 """A host, a port and a database."""

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Final
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
-from streamfw.util.waiting import await_with_loop
+from streamfw.util.sync_bridge import await_with_loop
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.wal.emitted import EmittedMessages
+from streamfw_postgres.wal.emitted_messages import EmittedMessages
 from streamfw_postgres.wal.invalidation import REASON_SQL, describe_invalidation
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from streamfw.errors import PublishError, Unroutable
 from streamfw.message import Outgoing
-from streamfw_postgres.wal.emitted import pack_message
+from streamfw_postgres.wal.emitted_messages import pack_message
 
 from .emit_slots import READY, STATE_SQL, USABLE_SQL, EmitSlots
 from .encoding import encode_content

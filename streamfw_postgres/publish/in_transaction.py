@@ -25,7 +25,7 @@ from .emitting import emit
 from .notifications import wake_address
 from .publisher import to_publish_error
 from .statements import cached_statements
-from .storing import TableStore, TransactionStore
+from .transaction_store import TableStore, TransactionStore
 
 if TYPE_CHECKING:
     from streamfw_postgres.sessions.pool import HandlerPool

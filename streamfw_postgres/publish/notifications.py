@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 
 import asyncpg
 
-from streamfw.brokerkit.leases.candidate import Candidate
+from streamfw.brokerkit.leases.election import Candidate
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError

@@ -39,9 +39,9 @@ from streamfw_postgres.store.scripts import Statement
 
 from .attempt_journal import AttemptJournal
 from .commit import ClaimCommit
-from .held import OpenClaims
 from .locked_claims import HandlerClaimConnection, LockedClaim
-from .locking import RowLocker
+from .locker import RowLocker
+from .open_claims import OpenClaims
 from .statements import LockStatements
 from .transaction import LeasedTransaction, LockedTransaction
 

@@ -16,10 +16,10 @@ from streamfw.errors import BrokerUnavailable
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.publish.statements import cached_statements
-from streamfw_postgres.publish.storing import TransactionStore
+from streamfw_postgres.publish.transaction_store import TransactionStore
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.migrations import MigrationSeries
-from streamfw_postgres.waking import Wakeups
+from streamfw_postgres.wakeups import Wakeups
 
 __all__ = ["ADVANCE_SQL", "DEFINE_SQL", "LAST_FIRED_SQL", "SCHEDULES", "UNFINISHED_SQL", "PostgresScheduleStore"]
 

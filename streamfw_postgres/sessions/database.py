@@ -29,14 +29,14 @@ from streamfw.brokerkit.secrets import Secret
 from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
+from streamfw_postgres.driver_internals import ASYNCPG
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translate_error
-from streamfw_postgres.private import ASYNCPG
 
 from .abandoned import AbandonedSessions
 from .hosts import HostArguments
 from .login import Login
 from .pooler import PoolerSession, PoolMode, apply_settings, detect_transaction_pooler
-from .server import is_other_server, read_identity
+from .server_identity import is_other_server, read_identity
 from .settings import Session, initialize_session
 
 if TYPE_CHECKING:

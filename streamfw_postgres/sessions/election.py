@@ -27,7 +27,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
 
-from streamfw.brokerkit.leases.candidate import Candidate
+from streamfw.brokerkit.leases.election import Candidate
 
 from .dedicated import DedicatedConnection
 

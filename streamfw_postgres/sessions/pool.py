@@ -22,12 +22,12 @@ from asyncpg.pool import PoolConnectionProxy
 from streamfw.contracts.store.watch import SilenceCheck, StatementWatch
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
+from streamfw_postgres.driver_internals import pending_reply
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
-from streamfw_postgres.private import pending_reply
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled
-from .silence import TransactionMark, end_abandoned, end_if_silent, has_real_pid
+from .unresponsive import TransactionMark, end_abandoned, end_if_silent, has_real_pid
 
 _WARM_SECONDS = 1.0  # for so long, a connection waits for the next transaction before asyncpg's pool gets it back
 _TICKS_PER_TIMEOUT = 8
@@ -135,7 +135,7 @@ class HandlerPool:
         session = await self._connect("handler", {})
         if not blocking:
             return session
-        from .blocking import connect_psycopg_like
+        from .psycopg_connections import connect_psycopg_like
 
         try:
             return await connect_psycopg_like(session, self._url, self.timeout)

@@ -24,7 +24,7 @@ import asyncpg
 
 from streamfw.errors import BrokerRefused
 
-from .server import identity_from_error, server_guard_sql
+from .server_identity import identity_from_error, server_guard_sql
 from .settings import Session
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 import asyncpg
 
-from streamfw.brokerkit.leases.pace import RenewalTimeouts
+from streamfw.brokerkit.leases.renewal_timeouts import RenewalTimeouts
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, is_lock_timeout
 

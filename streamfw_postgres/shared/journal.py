@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import Journal, Tail
-from streamfw_postgres.log.table import LogHost, cached_with_schema
+from streamfw_postgres.log.log_table import LogHost, cached_with_schema
 
 _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"
 _READ = "select times, unseen from {schema}.journal_add($1, $2, $3, $4)"

@@ -24,15 +24,15 @@ from streamfw.features.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.consume.polling import PollRequest
 from streamfw_postgres.errors import is_lock_timeout
+from streamfw_postgres.log.log_table import LogTable, cached_with_schema
+from streamfw_postgres.log.open_log import OpenLog
 from streamfw_postgres.log.options import Log
-from streamfw_postgres.log.reading import OpenLog
-from streamfw_postgres.log.table import LogTable, cached_with_schema
 from streamfw_postgres.log.tables import INTAKE, LOGS
 from streamfw_postgres.publish.encoding import EncodedMessage
-from streamfw_postgres.waking import Wakeups
+from streamfw_postgres.wakeups import Wakeups
 
-from .into_queue import convert_to_queue
 from .journal import DROP_JOURNALS, PostgresJournal, channel_of_journal
+from .queue_conversion import convert_to_queue
 from .tables import JOURNALS
 
 logger = logging.getLogger("streamfw.postgres")

@@ -20,16 +20,16 @@ from streamfw.features.sqs.contents import EXTRAS_HEADER
 from streamfw.features.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.log.log_table import LogTable, cached_with_schema
+from streamfw_postgres.log.open_log import OpenLog
 from streamfw_postgres.log.options import Log
-from streamfw_postgres.log.reading import OpenLog
-from streamfw_postgres.log.table import LogTable, cached_with_schema
 from streamfw_postgres.log.tables import LOGS
 from streamfw_postgres.shared.journal import PostgresJournal, channel_of_journal
 from streamfw_postgres.shared.store import PostgresLogs
 from streamfw_postgres.shared.tables import JOURNALS
 
 from . import tables
-from .reading import QueueLog
+from .queue_log import QueueLog
 
 
 class PostgresSqsQueue(StoredQueue):

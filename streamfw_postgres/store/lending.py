@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar, cast
 
 import asyncpg
 
-from streamfw.brokerkit.store.orm_waits import OrmWatch
+from streamfw.brokerkit.store.orm_watch import OrmWatch
 from streamfw.contracts.store.sql import Loan
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.vocabulary.parameters import Borrowed

@@ -31,7 +31,7 @@ from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
-from streamfw_postgres.publish.changes import WaitingMessages
+from streamfw_postgres.publish.waiting_messages import WaitingMessages
 from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended
 from streamfw_postgres.sessions.settings import (
     COMMIT_FORBIDDEN,
@@ -40,7 +40,7 @@ from streamfw_postgres.sessions.settings import (
     handler_connection_lost,
     read_time_limits,
 )
-from streamfw_postgres.sessions.silence import has_real_pid
+from streamfw_postgres.sessions.unresponsive import has_real_pid
 
 from .lending import link_of, orm_watch, refuse_standby, require_same_database, warn_of_weaker_isolation
 from .scripts import Statement, run_script

@@ -21,9 +21,9 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, Publis
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.errors import is_lock_timeout
-from streamfw_postgres.publish.changes import CANCEL_SQL, WaitingMessages
 from streamfw_postgres.publish.statements import PublishStatements
-from streamfw_postgres.publish.storing import store_unique
+from streamfw_postgres.publish.transaction_store import store_unique
+from streamfw_postgres.publish.waiting_messages import CANCEL_SQL, WaitingMessages
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.settings import Settings

@@ -20,7 +20,7 @@ from streamfw.change import Operation
 from streamfw.message import LEFT_OUT, NO_HEADERS
 
 from .change import LogSource, Wal
-from .emitted import EmittedMessages, unpack_message
+from .emitted_messages import EmittedMessages, unpack_message
 from .pgoutput import ChangedRow, LogicalMessage, Relation
 from .rows import RowDecoder, change_as_json, key_of
 

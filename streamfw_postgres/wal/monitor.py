@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
+from .abandoned_slots import abandoned_on_primary, describe_abandoned_slot
 from .handover import ShardHandover
-from .old_slots import abandoned_on_primary, describe_abandoned_slot
 from .plans import LogServer
 from .routes import TableRoutes
 from .setup import SlotStatus, read_slots

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 
 from streamfw.brokerkit.watermark import Watermark
 
-from .history import TimelineHistory
 from .pgoutput import Event, Relation, Transaction
 from .progress import TransactionProgress
+from .timelines import TimelineHistory
 
 _MAX_ID_BYTES = 255  # bytes, in AMQP
 

@@ -17,7 +17,8 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 
 from .change import OPERATIONS, Wal
-from .identities import (
+from .plans import SlotPlan
+from .replica_identity import (
     GENERATED_COLUMNS_VERSION,
     PUBLISH_GENERATED,
     PublicationEntry,
@@ -28,7 +29,6 @@ from .identities import (
     verify_writes,
     write_fault,
 )
-from .plans import SlotPlan
 from .shards import shard_count_in, shard_filter, shard_index_in
 from .tables import check_readable
 

@@ -34,14 +34,14 @@ from streamfw.util.cancellation import ended, to_its_end
 from streamfw_postgres.optional_facts import fetch_facts
 
 from .bookmarks import Bookmarks
-from .comparison import SLOT_SQL, LogComparison
 from .continuity import SlotContinuity
-from .copying import Copier
+from .copier import Copier
 from .distribution import Distribution
 from .feed import Feed
 from .gaps import describe_gaps
 from .handover import Retired, ShardHandover
 from .invalidation import with_remedy
+from .log_comparison import SLOT_SQL, LogComparison
 from .monitor import SlotMonitor
 from .pgoutput import Commit, Event, LogicalMessage, group_into_runs
 from .plans import LogServer, SlotPlan

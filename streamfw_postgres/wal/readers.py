@@ -24,7 +24,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .catch_up import advance_idle_slots
 from .change import LogSource, Wal
 from .continuity import SlotContinuity
-from .copying import Copier
+from .copier import Copier
 from .distribution import Distribution
 from .failover import FailoverWatch
 from .fan_out import fan_out_warnings

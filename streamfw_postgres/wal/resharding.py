@@ -27,7 +27,7 @@ from streamfw_postgres.schema.identifiers import quoted, with_schema
 
 from .change import COPY_PREFIX, MAX_SHARDS, LogSource, Wal
 from .continuity import delete_slot_record, record_publication
-from .copying import ORIGIN_SQL, WRITERS_SQL
+from .copier import ORIGIN_SQL, WRITERS_SQL
 from .gaps import describe_gaps, read_gaps
 from .handover import read_former_slots, resharding_mark, surplus_plan
 from .plans import LogServer, SlotPlan

@@ -23,10 +23,10 @@ from .change import LogSource, Wal
 from .columns import RelationCompleter
 from .continuity import SlotContinuity
 from .feed import Feed
-from .identities import read_partition_trees
 from .pgoutput import UNCHANGED, ChangedRow, Event, Relation
 from .plans import SlotPlan
 from .publications import PublicationReview, read_subscribed_tables, review_publication
+from .replica_identity import read_partition_trees
 from .reselect import Reselector
 from .slot_records import RECORD_TABLE
 from .tables import describe_table

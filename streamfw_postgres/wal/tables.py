@@ -16,8 +16,8 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 
 from .change import Wal
-from .identities import GENERATED_COLUMNS_VERSION
 from .pgoutput import Column, Relation
+from .replica_identity import GENERATED_COLUMNS_VERSION
 
 _XID_MODULUS: Final = 2**32
 _FROM_CLAUSE: Final = """

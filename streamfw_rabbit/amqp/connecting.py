@@ -14,7 +14,7 @@ import aiormq
 from aiormq.exceptions import AuthenticationError, IncompatibleProtocolError
 from yarl import URL
 
-from streamfw.brokerkit.refreshing import start_secret_refresh
+from streamfw.brokerkit.secret_refresh import start_secret_refresh
 from streamfw.brokerkit.secrets import Secret, certificate_alert
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor

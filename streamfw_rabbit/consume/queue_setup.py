@@ -12,7 +12,7 @@ from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.topology.declarations import TopologyPlan, declare_plan
 from streamfw_rabbit.topology.retry_queues import RetryLadder
-from streamfw_rabbit.topology.upkeep import RouteMonitor, RouteRestorer
+from streamfw_rabbit.topology.route_monitor import RouteMonitor, RouteRestorer
 
 from .consumer import may_be_queue_damage, try_on_own_connection
 

@@ -37,8 +37,8 @@ from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit import Signal
 from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
 
+from .attempt_log import AttemptLog, AttemptRecord
 from .delivery import RabbitDelivery, return_count
-from .notebook import AttemptLog, AttemptRecord
 
 log = logging.getLogger("streamfw.rabbit")
 

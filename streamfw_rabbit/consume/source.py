@@ -49,20 +49,20 @@ from streamfw_rabbit.errors import ChannelGone, CloseReason, PreconditionFailed
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT, Settings
 from streamfw_rabbit.topology.declarations import TopologyPlan, missing_as_transient, plan_warnings, queue_ladder
+from streamfw_rabbit.topology.route_monitor import RouteMonitor, RouteRestorer
 from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
-from streamfw_rabbit.topology.upkeep import RouteMonitor, RouteRestorer
 
-from .congestion import PrefetchTuner
+from .attempt_log import AttemptLog
 from .consumer import PrefetchWindow
 from .consumer_timeout import TimeoutClock, is_lift_refused, parse_server_timeout
 from .delivery import RabbitDelivery, delivery_factory, return_count
 from .delivery_limit import warn_near_delivery_limit
 from .lost_node import LostNodeWatch
-from .notebook import AttemptLog
+from .prefetch_tuner import PrefetchTuner
 from .queue_setup import QueueSetup
 from .recovery import Recovery
-from .retry_later import RetryPublisher
-from .standstill import StallGuard
+from .retry_publisher import RetryPublisher
+from .stall_guard import StallGuard
 from .unsettled import UnsettledDeliveries
 
 log = logging.getLogger("streamfw.rabbit")

@@ -33,10 +33,10 @@ from streamfw_rabbit.amqp.message_headers import DEAD_LETTER_ROUTE_HEADER, ROUTE
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone, CloseReason
 from streamfw_rabbit.settings import Settings
-from streamfw_rabbit.topology.keeper import QueueKeepAlive
+from streamfw_rabbit.topology.keep_alive import QueueKeepAlive
 
 from .confirm_channel import ConfirmChannel, NotSent
-from .letters import OriginalDelivery, copy_original_properties, dead_letter_routing_keys, unroutable_dead_letter
+from .dead_letters import OriginalDelivery, copy_original_properties, dead_letter_routing_keys, unroutable_dead_letter
 from .refusals import access_error, is_write_refused
 from .reply_addresses import ReplyAddresses
 from .routing import REPLY_TO, Route, Routing, publish_error

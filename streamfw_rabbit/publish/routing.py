@@ -31,8 +31,8 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, NotFound, TopologyMismatch
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import delay_ladder_of, is_group_queue, marker_exchange_of
-from streamfw_rabbit.topology.keeper import QueueKeepAlive
-from streamfw_rabbit.topology.namesakes import publisher_warning
+from streamfw_rabbit.topology.keep_alive import QueueKeepAlive
+from streamfw_rabbit.topology.name_clashes import publisher_warning
 from streamfw_rabbit.topology.queue import MAX_EXCHANGE_NAME_LENGTH, name_mistake
 from streamfw_rabbit.topology.retry_queues import MAX_DELAY_SECONDS, RetryLadder
 from streamfw_rabbit.topology.server_versions import GUARDED_LOOKUPS

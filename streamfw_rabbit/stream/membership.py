@@ -40,7 +40,7 @@ from streamfw_rabbit.topology.declarations import declare_plan, is_queue_missing
 
 from .identity import StreamIdentity
 from .reader import StreamBounds, StreamReader, query_bounds
-from .resuming import ResumePoint
+from .resume_point import ResumePoint
 from .stream import MAX_WINDOW_MESSAGES, ReadSession, Start, Stream, StreamDelivery, lock_name, stream_plan
 
 log = logging.getLogger("streamfw.rabbit")

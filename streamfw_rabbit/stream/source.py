@@ -34,13 +34,13 @@ from streamfw.errors import (
 from streamfw.outcome import ACK, Ack, Drop
 from streamfw_rabbit.amqp.channel import RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
+from streamfw_rabbit.consume.attempt_log import AttemptLog, AttemptRecord
 from streamfw_rabbit.consume.recovery import Recovery
-from streamfw_rabbit.consume.standstill import StallGuard
+from streamfw_rabbit.consume.stall_guard import StallGuard
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import group_queue, queue_ladder
-from streamfw_rabbit.topology.upkeep import RouteMonitor, RouteRestorer
+from streamfw_rabbit.topology.route_monitor import RouteMonitor, RouteRestorer
 
 from .membership import GroupMembership
 from .stream import (

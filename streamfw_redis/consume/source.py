@@ -17,9 +17,9 @@ from collections.abc import Collection, Hashable, Sequence
 from typing import TypeAlias, cast
 
 from streamfw.broker import Health, Subscription
-from streamfw.brokerkit.leases.candidate import COOLDOWN_SECONDS
 from streamfw.brokerkit.leases.claims import Claimed, Claims
-from streamfw.brokerkit.leases.outcomes import OutcomeWriter
+from streamfw.brokerkit.leases.election import COOLDOWN_SECONDS
+from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import SourceOwner, TableSource
 from streamfw.brokerkit.leases.term import term_of
@@ -28,8 +28,8 @@ from streamfw_redis.layout import parse_entry, to_text
 from streamfw_redis.settings import Settings
 
 from . import scripts
+from .pending_entries import ClaimedEntry, PendingEntries
 from .standby import LOSSES_UNTIL_STANDBY, MAX_STANDBY_POLLS, StandbySources
-from .table import ClaimedEntry, PendingEntries
 from .watcher import StreamWatcher, positions_of
 
 # How long plain reads follow a run of the claim script.

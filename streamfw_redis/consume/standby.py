@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
-from streamfw_redis.bounds import MAX_ARGUMENTS, split_into_parts
+from streamfw_redis.argument_limit import MAX_ARGUMENTS, split_into_parts
 from streamfw_redis.client import RedisClient
 
 from .watcher import StreamPositions, first_entry_ids, lowest_positions

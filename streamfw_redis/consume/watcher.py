@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
-from streamfw_redis.bounds import MAX_ARGUMENTS
+from streamfw_redis.argument_limit import MAX_ARGUMENTS
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.wire import Socket, pack_command
 

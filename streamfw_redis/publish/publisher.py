@@ -21,7 +21,7 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Outgoing
-from streamfw_redis.bounds import MAX_ARGUMENTS
+from streamfw_redis.argument_limit import MAX_ARGUMENTS
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.errors import Cut, Forbidden, Full, NotWriting, Oversized, translate_error
 from streamfw_redis.layout import LATER_PREFIX, name_mistake, pack_headers, to_bytes, to_text

@@ -150,7 +150,7 @@ def test_the_mistakes_of_a_first_hour(
             assert "Discard every" not in out
     assert "returned the coroutine of send()" in run("dlq", "list", f"{name}.dead", "--json")[1]
 
-    monkeypatch.setattr("streamfw.app.forgotten.MARKED", ())  # the handlers of other tests in this process
+    monkeypatch.setattr("streamfw.app.missing_handlers.MARKED", ())  # the handlers of other tests in this process
     code, out, error = run("check", f"{module}:app", "--broker", url)
     assert (code, error) == (0, "")
     assert len(out.splitlines()) < 40

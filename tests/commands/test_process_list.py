@@ -14,11 +14,11 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Backoff, __version__, subscriber
-from streamfw.app import listing
-from streamfw.dashboard.processes import ThisProcess
-from streamfw.engine.runtime.state import refusals
+from streamfw.app import process_report
+from streamfw.dashboard.process_watcher import ThisProcess
+from streamfw.engine.runtime import blocked_messages
 from streamfw.errors import Blocked, BrokerRefused
-from streamfw.observe import presence
+from streamfw.observe import stored_reports
 from streamfw_postgres.admin import processes
 from tests.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
@@ -33,8 +33,8 @@ on_databases = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch):
     for name in ("EVERY", "LOOK", "REFUSED"):
-        monkeypatch.setattr(listing, name, 0.05)
-    monkeypatch.setattr(listing, "_REMOVE_TIMEOUT_SECONDS", 30)
+        monkeypatch.setattr(process_report, name, 0.05)
+    monkeypatch.setattr(process_report, "_REMOVE_TIMEOUT_SECONDS", 30)
     monkeypatch.setitem(sys.modules, "listed_shop", SimpleNamespace())
 
 
@@ -66,7 +66,7 @@ async def status(app, *words):
 
 async def until_listed(app, condition=bool, broker="default"):
     async def holds():
-        return condition(await presence.read_stored_reports(app.connection(broker), "shop", broker))
+        return condition(await stored_reports.read_stored_reports(app.connection(broker), "shop", broker))
 
     await eventually(holds)
 
@@ -101,10 +101,10 @@ async def test_behind_a_pooler(database, migrated):
 async def test_a_silent_process_is_named_and_then_forgotten(url, monkeypatch):
     async with shop(url).running() as app:
         await until_listed(app)
-        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", -1)
+        monkeypatch.setattr(stored_reports, "SILENT_AFTER_SECONDS", -1)
         out = await status(shop(url))
         assert ") is silent. Its last report" in out and "stopped" in out
-        monkeypatch.setattr(presence, "REPORT_LIFETIME_SECONDS", -1)
+        monkeypatch.setattr(stored_reports, "REPORT_LIFETIME_SECONDS", -1)
         assert "is silent" not in await status(shop(url))
 
 
@@ -114,7 +114,9 @@ async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
         await until_listed(app, is_in("idle"))
         (last,) = await app.connection().processes()
         killed = app.snapshot().run_id
-    monkeypatch.setattr(presence.StoredReport, "is_silent", property(lambda one: one.report.activity.run_id == killed))
+    monkeypatch.setattr(
+        stored_reports.StoredReport, "is_silent", property(lambda one: one.report.activity.run_id == killed)
+    )
     async with app.running(subscribe=False):
         await app.connection().note_process(killed, last.report)
         await app.publish_many("orders", [1, 2])
@@ -142,7 +144,7 @@ async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
 async def test_a_queue_of_several_killed_workers_is_named_once(url, monkeypatch):
     async with shop(url).running() as app, shop(url).running():
         await until_listed(app, lambda listed: len(listed) == 2)
-        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", -1)
+        monkeypatch.setattr(stored_reports, "SILENT_AFTER_SECONDS", -1)
         out = await status(shop(url))
     assert (out.count("is silent"), out.count("Start a worker")) == (2, 1)
 
@@ -151,8 +153,8 @@ async def test_a_queue_of_several_killed_workers_is_named_once(url, monkeypatch)
 async def test_a_worker_without_reports_has_taken_over(url, monkeypatch):
     async with shop(url).running() as app:
         await until_listed(app)
-        listed = presence.StoredReport
-        monkeypatch.setattr(presence, "StoredReport", lambda age, report: listed(age + 3600, report))
+        listed = stored_reports.StoredReport
+        monkeypatch.setattr(stored_reports, "StoredReport", lambda age, report: listed(age + 3600, report))
         out = await status(shop(url))
     assert "is silent" in out
     assert "stopped" not in out and "Start a worker" not in out
@@ -188,7 +190,7 @@ async def test_the_dashboard_counts_whole_attempts(url):
 
 
 async def test_status_keeps_an_error_that_the_row_withholds_and_the_broker_knows(url, tmp_path, monkeypatch):
-    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0)
+    monkeypatch.setattr(blocked_messages, "BLOCKED_AFTER_SECONDS", 0)
 
     @subscriber("mails")
     async def mail(order: int) -> None: ...
@@ -329,7 +331,7 @@ async def test_a_file_that_cannot_be_written_is_named_once(url, tmp_path, caplog
 
 
 async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatch):
-    monkeypatch.setattr(listing, "REPORT_INTERVAL_SECONDS", 600)
+    monkeypatch.setattr(process_report, "REPORT_INTERVAL_SECONDS", 600)
     async with shop(url).running() as app:
         await until_listed(app)
         await app.pause("ship")
@@ -338,8 +340,8 @@ async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatc
 
 @pytest.mark.slow
 async def test_a_hundred_processes(url, monkeypatch):
-    monkeypatch.setattr(listing, "REPORT_INTERVAL_SECONDS", 5)
-    monkeypatch.setattr(listing, "CHECK_INTERVAL_SECONDS", 1)
+    monkeypatch.setattr(process_report, "REPORT_INTERVAL_SECONDS", 5)
+    monkeypatch.setattr(process_report, "CHECK_INTERVAL_SECONDS", 1)
     async with AsyncExitStack() as stack:
         apps = [await stack.enter_async_context(shop(url).running()) for _ in range(100)]
         await until_listed(apps[0], lambda listed: len(listed) == 100)
@@ -355,7 +357,7 @@ def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monk
         running = start("service:app", "--workers", "2", STREAMFW_BROKERS__DEFAULT__URL=url)
         frozen, other = running.until_noted("ran", 2)
         running.until(lambda: shown().count("ready") == 2, "both are listed")
-        monkeypatch.setattr(presence, "SILENT_AFTER_SECONDS", 3)
+        monkeypatch.setattr(stored_reports, "SILENT_AFTER_SECONDS", 3)
         os.kill(frozen, signal.SIGSTOP)
         try:
             running.until(lambda: re.findall(r"Process (\d+) .* is silent", shown()) == [str(frozen)], "one is silent")
@@ -368,7 +370,7 @@ def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monk
 @on_databases
 async def test_a_queue_with_quick_handlers_is_working_and_has_a_consumer(url, monkeypatch):
     """Each report falls between two messages, and the database hears of the consumer only once a minute."""
-    monkeypatch.setattr(listing, "_rate", lambda before, now, seconds, *counters: 37.0 * ("acked" in counters))
+    monkeypatch.setattr(process_report, "_rate", lambda before, now, seconds, *counters: 37.0 * ("acked" in counters))
     app = shop(url)
     async with app.running(), visiting(shop(url)) as visitor:
         page = await visitor.sees("/queue?name=orders&group=shop", "orders working")

@@ -1,6 +1,6 @@
 import pytest
 
-from streamfw.dashboard import watching
+from streamfw.dashboard import watcher
 from streamfw.memory import MemoryBroker
 
 from .kit import shop, visiting
@@ -9,7 +9,7 @@ from .kit import shop, visiting
 @pytest.fixture(autouse=True)
 def no_rest(monkeypatch):
     """A stalled machine must not make the dashboard rest for minutes."""
-    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr(watcher, "COOLDOWN_FACTOR", 0)
 
 
 @pytest.fixture

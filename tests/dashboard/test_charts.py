@@ -5,8 +5,8 @@ import json
 import re
 import time
 
-from streamfw.dashboard import Dashboard, watching
-from streamfw.dashboard.brokers import DepthPoint
+from streamfw.dashboard import Dashboard, watcher
+from streamfw.dashboard.broker_watcher import DepthPoint
 from streamfw.dashboard.charts import chart
 from streamfw.dashboard.history import DAY_SECONDS, History
 from streamfw.dashboard.rates import RateSample
@@ -33,7 +33,7 @@ def test_a_line_is_interrupted_where_nothing_was_read():
 
 
 async def test_it_records_before_the_first_page(app, monkeypatch):
-    monkeypatch.setattr(watching, "UNVIEWED_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(watcher, "UNVIEWED_INTERVAL_SECONDS", 0)
     dashboard = Dashboard(app, record=True, interval=0.01)
     async with served(dashboard):
         (broker,) = dashboard._site.brokers
@@ -43,7 +43,7 @@ async def test_it_records_before_the_first_page(app, monkeypatch):
 
 
 async def test_without_a_viewer_it_rests_long_until_one_comes(app, monkeypatch):
-    monkeypatch.setattr(watching, "UNVIEWED_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr(watcher, "UNVIEWED_INTERVAL_SECONDS", 3600)
     dashboard = Dashboard(app, record=True, interval=0.001)
     async with served(dashboard), visitor_of(dashboard) as visitor:
         (broker,) = dashboard._site.brokers

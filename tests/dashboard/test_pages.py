@@ -10,10 +10,10 @@ import pytest
 from streamfw import App, Publisher, every, subscriber
 from streamfw.broker import Health
 from streamfw.dashboard import Dashboard
-from streamfw.dashboard.brokers import BrokerWatcher
+from streamfw.dashboard.broker_watcher import BrokerWatcher
 from streamfw.dashboard.charts import chart
 from streamfw.dashboard.problems import problems_of
-from streamfw.dashboard.processes import HttpEndpoint, ProcessWatcher
+from streamfw.dashboard.process_watcher import HttpEndpoint, ProcessWatcher
 from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
 from streamfw.errors import CommandError, ConfigError

@@ -7,13 +7,13 @@ import pytest
 
 from streamfw import App, every
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.features.scheduling.runs import last_run
+from streamfw.features.scheduling.last_run import last_run
 from streamfw.jobs import Jobs
 from tests.helpers import eventually
 from tests.unit.jobs.kit import STORES, store_url
 
 from .kit import form_of, links_of, text_of, visiting
-from .test_selection import refuses_unguarded
+from .test_job_selection import refuses_unguarded
 
 
 def next_run(page):

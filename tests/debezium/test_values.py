@@ -14,7 +14,7 @@ from streamfw.change import Change
 from streamfw.errors import Blocked
 from streamfw_postgres import PostgresBroker, Wal
 from streamfw_postgres.capture import DebeziumOptions, capture
-from streamfw_postgres.envelopes.forms import PlainEncoders
+from streamfw_postgres.envelopes.encoders import PlainEncoders
 from tests.helpers import eventually
 from tests.postgres.wal.kit import app_of
 

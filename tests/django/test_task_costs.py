@@ -50,7 +50,7 @@ sending = {"sqlite": ("C execute", "C executemany"), "mysql": ("_execute_command
 print("statements:", sum(map(names.count, sending[connection.vendor])), "paths:", names.count("realpath"))
 """
 UPKEEP = """
-from streamfw.engine.runtime.offload.around import around_call
+from streamfw.engine.runtime.offload.call_wrapper import around_call
 
 searches, search = [], connections.all
 connections.all = lambda **options: searches.append(options) or search(**options)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.app import emptiness
+from streamfw.app import until_empty
 from streamfw.errors import BrokerUnavailable
 from tests.helpers import eventually
 
@@ -113,13 +113,13 @@ async def ship(order: int) -> None: ...
 
 
 def test_a_broker_that_cannot_count_is_named() -> None:
-    [reason] = emptiness.describe_uncountable_subscribers(App(ship, broker="amqp://127.0.0.1:1").build())
+    [reason] = until_empty.describe_uncountable_subscribers(App(ship, broker="amqp://127.0.0.1:1").build())
     assert "ship" in reason
     assert "is no database" in reason
 
 
 async def test_an_outage_is_not_empty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(emptiness, "_MAX_POLL_SECONDS", 0.0)
+    monkeypatch.setattr(until_empty, "_MAX_POLL_SECONDS", 0.0)
     app, outage = App(ship, broker="memory://"), SimpleNamespace(lasts=True, questions=0)
 
     def connection(name: str) -> object:
@@ -129,7 +129,7 @@ async def test_an_outage_is_not_empty(monkeypatch: pytest.MonkeyPatch) -> None:
         return app.connection(name)
 
     async with app.running():
-        waiting = asyncio.create_task(emptiness.wait_until_empty(app.build(), connection))
+        waiting = asyncio.create_task(until_empty.wait_until_empty(app.build(), connection))
         await eventually(lambda: outage.questions > 3)
         assert not waiting.done()
         outage.lasts = False

@@ -51,7 +51,7 @@ def test_settings_become_urls(project):
         import json
         from django.db import connections
         from streamfw import App
-        from streamfw.integrations.django.configured import Configured
+        from streamfw.integrations.django.configured_brokers import Configured
         from streamfw.integrations.django.urls import url_of
 
         urls = [url_of(f"django://{{place}}") for place in range({len(TRANSLATED)})]

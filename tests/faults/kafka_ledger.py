@@ -32,7 +32,7 @@ from unittest import mock
 from aiokafka import TopicPartition
 
 from streamfw.message import Message
-from streamfw_kafka.consume import joining as opening
+from streamfw_kafka.consume import group_joiner as opening
 from streamfw_kafka.consume.membership import Membership
 from streamfw_kafka.consume.partition import KafkaDelivery, OwnedPartition
 from streamfw_kafka.protocol.group_consumer import GroupConsumer

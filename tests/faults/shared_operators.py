@@ -18,7 +18,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_postgres import Log, PostgresBroker
-from streamfw_postgres.log.reading import OpenLog
+from streamfw_postgres.log.open_log import OpenLog
 from tests.helpers import eventually
 
 from .plan import fault_plan

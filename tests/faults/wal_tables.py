@@ -18,7 +18,7 @@ import pytest
 from streamfw import Message, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw_postgres import Change, Wal
-from streamfw_postgres.wal import copying
+from streamfw_postgres.wal import copier
 from streamfw_postgres.wal.pgoutput import UNCHANGED
 from streamfw_postgres.wal.values import VALUE_FORMATS
 from tests.faults.wal_shapes import PRELUDE, ROWS, Shape
@@ -146,7 +146,7 @@ async def tables_run(server, seeds):
         for seed in seeds:
             shape = Shape(seed, sql.get_server_version().major)
             try:
-                with mock.patch.object(copying, "_MAX_CHUNK_ROWS", 9):
+                with mock.patch.object(copier, "_MAX_CHUNK_ROWS", 9):
                     await _try_table(server, sql, shape, counts)
             except BaseException as error:
                 error.add_note(f"seed {seed}, {shape}")

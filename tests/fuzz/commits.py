@@ -9,7 +9,7 @@ from base64 import b64decode, b64encode
 
 from streamfw_kafka.admin.group_status import parse_commit_facts
 from streamfw_kafka.protocol.attempts import AttemptNotes, AttemptState
-from streamfw_kafka.protocol.finished import MAX_MAPPED_OFFSETS, finished_in, finished_word
+from streamfw_kafka.protocol.finished_offsets import MAX_MAPPED_OFFSETS, finished_in, finished_word
 
 OFFSET = 5090
 

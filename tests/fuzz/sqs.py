@@ -12,7 +12,7 @@ from streamfw.features.sqs.endpoint import Endpoint
 from streamfw.features.sqs.errors import SqsError
 from streamfw.features.sqs.queues import Options, Queues
 from streamfw.features.sqs.redrive import MoveTaskRunner
-from streamfw_postgres.log.table import Appended
+from streamfw_postgres.log.log_table import Appended
 from streamfw_postgres.publish.encoding import encode_content
 
 from .inputs import recorded

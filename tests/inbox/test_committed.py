@@ -6,9 +6,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 from streamfw import App, DeadLetter, Message, subscriber
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import MarkScope
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.outcome import ACK
 from streamfw_postgres import Wal
 from tests.helpers import eventually

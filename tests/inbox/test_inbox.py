@@ -13,7 +13,7 @@ from streamfw import App, Backoff, Batch, Message, UnitConnection, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.inbox import inbox as inbox_module
-from streamfw.inbox.identity import MarkScope
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.memory import MemoryBroker
 from streamfw.message.delivery import Delivery
 from streamfw.unit_of_work import after_commit

@@ -4,7 +4,7 @@ import pytest
 
 from streamfw import App, Backoff, Batch, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import MarkScope
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.memory.marks import MemoryMarks
 from streamfw.message.delivery import Delivery
 from streamfw.testing import TestApp

@@ -10,7 +10,7 @@ from streamfw import App, Backoff, DeadLetter, Drop, Message, subscriber
 from streamfw.contracts.store.jobs import Record
 from streamfw.features.scheduling import every
 from streamfw.jobs import Finished, JobFailed, Jobs, JobStore, Progress
-from streamfw.jobs.holding import release_purged
+from streamfw.jobs.set_retention import release_purged
 from streamfw.message import ORIGIN_GROUP
 from tests.helpers import eventually
 from tests.unit.jobs.kit import SOON, STORES, for_ever, reaches, store_url

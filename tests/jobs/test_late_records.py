@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.discarding import discard, purge
 from streamfw.jobs import Jobs
-from streamfw.jobs.sending import JobSender
+from streamfw.jobs.sender import JobSender
 from streamfw.memory import MemoryBroker
 from tests.helpers import eventually
 from tests.unique.test_unique_expiry import url  # noqa: F401 - a fixture
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", url="mysql")]
 
 @pytest.fixture(autouse=True)
 def every_record_is_late(monkeypatch):
-    monkeypatch.setattr("streamfw.discarding.records._LATE_RECORD_DELAYS", (0,))
-    monkeypatch.setattr("streamfw.jobs.sending.PROMPT_PUBLISH_SECONDS", -math.inf)
+    monkeypatch.setattr("streamfw.discarding.job_records._LATE_RECORD_DELAYS", (0,))
+    monkeypatch.setattr("streamfw.jobs.sender.PROMPT_PUBLISH_SECONDS", -math.inf)
 
 
 class Shop:

@@ -20,7 +20,7 @@ from streamfw.config.brokers import make_broker
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, redact
 from streamfw_kafka import KafkaBroker
 from streamfw_kafka.errors import translate_error
-from streamfw_kafka.protocol.clients import use_links
+from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.link import Link, LinkConnector
 from streamfw_kafka.protocol.nodes import Nodes
 from streamfw_kafka.settings import Settings, client_arguments, parse_settings

@@ -7,7 +7,7 @@ import pytest
 from streamfw import App, Limit, Message, subscriber
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.limits import NamedLimit
-from streamfw.observe.groups import read_blocked_by_key
+from streamfw.observe.unstarted import read_blocked_by_key
 from tests.helpers import eventually, pumps_of
 
 LOCKS = NamedLimit(1, by="key", shared=True, name="locks")

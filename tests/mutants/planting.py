@@ -12,7 +12,7 @@ GUARANTEES = {
     "transactions": [
         "streamfw/unit_of_work.py",
         "streamfw/orm/**/*.py",
-        "streamfw/brokerkit/sql/units.py",
+        "streamfw/brokerkit/sql/transactions.py",
         "streamfw_postgres/**/*transaction.py",
         "streamfw_sqlite/transaction.py",
     ],

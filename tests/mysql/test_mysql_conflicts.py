@@ -11,7 +11,7 @@ from streamfw import App, subscriber
 from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.orm.sqlalchemy import Sessions
-from streamfw_mysql import callers
+from streamfw_mysql import caller_transaction
 from streamfw_mysql.session import has_snapshot_isolation
 from tests.helpers import eventually
 from tests.services import mysql as servers
@@ -86,14 +86,14 @@ async def test_the_engine_of_a_handler_keeps_its_switch(mysql, url):
 
 
 async def test_a_mariadb_without_the_switch_is_asked_for_it_once(mysql, url, monkeypatch):
-    monkeypatch.setattr(callers, "_SNAPSHOT_SETTINGS", "@@no_such_variable, 0")
-    monkeypatch.setattr(callers, "has_snapshot_isolation", lambda version: False)
-    monkeypatch.setattr(callers, "_without_snapshot_setting", set())
+    monkeypatch.setattr(caller_transaction, "_SNAPSHOT_SETTINGS", "@@no_such_variable, 0")
+    monkeypatch.setattr(caller_transaction, "has_snapshot_isolation", lambda version: False)
+    monkeypatch.setattr(caller_transaction, "_without_snapshot_setting", set())
     async with App(broker=url).running() as app:
         with closing(mysql.connect()) as connection:
             connection.begin()
             await app.publish("a", 1, using=connection)
-            monkeypatch.setattr(callers, "_SNAPSHOT_SETTINGS", "no SQL at all (")
+            monkeypatch.setattr(caller_transaction, "_SNAPSHOT_SETTINGS", "no SQL at all (")
             await app.publish("a", 2, using=connection)
             connection.commit()
     assert mysql.sql("select count(*) from streamfw_message") == [(2,)]

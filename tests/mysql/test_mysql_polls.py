@@ -1,4 +1,4 @@
-"""Which polls count as traffic. ``tests/unit/brokerkit/test_polls.py`` has the pace that follows from them."""
+"""Which polls count as traffic. ``tests/unit/brokerkit/test_poll_interval.py`` has the pace that follows from them."""
 
 from collections import Counter
 
@@ -6,7 +6,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.broker import Subscription
-from streamfw.brokerkit.polls import PollInterval
+from streamfw.brokerkit.poll_interval import PollInterval
 from streamfw.brokerkit.sql.standard_rows import StandardRows
 from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually

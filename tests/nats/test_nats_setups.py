@@ -17,7 +17,7 @@ from tests.services._homes import free_port
 
 from .kit import STREAM, app_of, broker_of, other_client
 from .test_nats_access import SECRET, assert_refused, assert_works
-from .test_nats_creds import _key
+from .test_nats_credentials import _key
 from .test_nats_neighbours import serve, streams
 
 

@@ -11,7 +11,7 @@ from streamfw.brokerkit import RELEASE
 from streamfw.errors import Blocked, BrokerUnavailable, TooLarge, Unroutable
 from streamfw_nats import NatsConsumer
 from streamfw_nats.consume import pulls, source
-from streamfw_nats.consume.recovery import GapRecovery
+from streamfw_nats.consume.gap_recovery import GapRecovery
 from streamfw_nats.names import PLACEHOLDER
 from tests.helpers import eventually
 from tests.services.proxy import Proxy

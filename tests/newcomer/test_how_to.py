@@ -25,7 +25,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from streamfw import App, subscriber
-from streamfw.app.deadline import CLOSE_GRACE_SECONDS
+from streamfw.app.exit_deadline import CLOSE_GRACE_SECONDS
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
 from tests.helpers import PATIENCE, eventually, eventually_blocking

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, Backoff, subscriber
 from streamfw.errors import Unroutable
-from streamfw.outbox import Tracked, held, held_names
+from streamfw.outbox import Tracked, held_names, held_queues
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
@@ -53,9 +53,11 @@ async def test_one_message_probes_a_full_queue(sqlite_site, key_of, relays, dela
 
 async def test_relays_share_the_pause_between_two_probes(sqlite_site, monkeypatch):  # noqa: F811
     """The first relay has a long pause. The second one would try again and again."""
-    monkeypatch.setattr(held, "GRACE_SECONDS", 6000)
-    refusals, refused = [], held.HeldNameState.record_refusal
-    monkeypatch.setattr(held.HeldNameState, "record_refusal", lambda *arguments: refusals.append(refused(*arguments)))
+    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 6000)
+    refusals, refused = [], held_queues.HeldNameState.record_refusal
+    monkeypatch.setattr(
+        held_queues.HeldNameState, "record_refusal", lambda *arguments: refusals.append(refused(*arguments))
+    )
     first, second = Login([], placed=full_queue), Login([], placed=full_queue)
     async with sqlite_site.app(first, backoff=Backoff(first=6000, max=6000)).running() as app:
         await app.publish("placed", 0)

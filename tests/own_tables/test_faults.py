@@ -80,7 +80,7 @@ async def test_a_row_that_kills_its_process_is_dead_after_a_delivery_alone(db):
 @pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease")  # another form of the same
 @pytest.mark.cases("repetition", form="advisory")
 async def test_a_handler_outlasts_its_lease(db, form, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.own.opening.IDLE", 1.0)
+    monkeypatch.setattr("streamfw_postgres.own_tables.opening.IDLE", 1.0)
     await db.fill(1)
     async with db.opened(jobs(form, lease=3)) as first, db.opened(jobs(form)) as second:
         rows, taking = await fetch(first), asyncio.create_task(fetch(second))
@@ -252,7 +252,7 @@ async def test_a_failed_ping_loses_the_rows_of_its_claim(db, form):
 
 @only("rowlock")
 async def test_a_silent_claim_does_not_stop_the_renewal_of_a_leased_row(db, form, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.own_tables.locked.MAX_CLAIM_SECONDS", 3600.0)
+    monkeypatch.setattr("streamfw.brokerkit.own_tables.row_locks.MAX_CLAIM_SECONDS", 3600.0)
     await db.fill(2)
     async with db.opened(jobs(form, leased_until="locked_until")) as source:
         (leased,) = await fetch(source, 1)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from streamfw_rabbit.stream.identity import SeenMessage
-from streamfw_rabbit.stream.resuming import ResumePoint
+from streamfw_rabbit.stream.resume_point import ResumePoint
 
 PATIENCE = 10.0
 

@@ -19,7 +19,7 @@ from streamfw_rabbit import RabbitBroker, RabbitQueue, ServerOffsets
 from streamfw_rabbit.errors import AccessRefused, CloseReason
 from streamfw_rabbit.publish import routing
 from streamfw_rabbit.publish.refusals import is_write_refused
-from streamfw_rabbit.topology import keeper
+from streamfw_rabbit.topology import keep_alive
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import connected, member, outgoing, raw, send
 from tests.services import rabbit as services
@@ -210,7 +210,7 @@ def expire(server, seconds):
 @pytest.mark.repetition
 @pytest.mark.parametrize("pause", [8, pytest.param(16, marks=pytest.mark.repetition)])
 async def test_waiting_messages_outlast_a_policy_that_expires_queues(hosted, pause, monkeypatch):
-    monkeypatch.setattr(keeper, "open_idle_consumers", connects := Mock(wraps=keeper.open_idle_consumers))
+    monkeypatch.setattr(keep_alive, "open_idle_consumers", connects := Mock(wraps=keep_alive.open_idle_consumers))
     expire(hosted, 4)
     seen = []
     app = shop(hosted, seen, pause)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.observe.presence import read_stored_reports
+from streamfw.observe.stored_reports import read_stored_reports
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url
 
@@ -54,7 +54,7 @@ async def test_it_runs_before_and_beside_a_listed_process(release, kind, request
 LISTED = """
 import asyncio, sys
 from streamfw import App, subscriber
-from streamfw.observe.presence import read_listed
+from streamfw.observe.stored_reports import read_listed
 
 done = asyncio.Event()
 

@@ -15,11 +15,11 @@ LEASE = 600
 def stop_clocks(monkeypatch, seconds):
     """Let the clocks of the server and of the search for unseen rows stand, so many seconds after a full second."""
     now = f"(timestamptz '2100-01-01' + interval '{seconds:f} s')"
-    monkeypatch.setattr("streamfw_postgres.own.sql.NOW", now)
-    monkeypatch.setattr("streamfw_postgres.own.unseen.NOW", now)
+    monkeypatch.setattr("streamfw_postgres.own_tables.sql.NOW", now)
+    monkeypatch.setattr("streamfw_postgres.own_tables.lost_claims.NOW", now)
     clock = SimpleNamespace(monotonic=lambda: seconds)
-    monkeypatch.setattr("streamfw_postgres.own.unseen.time", clock)
-    monkeypatch.setattr("streamfw.brokerkit.leases.unanswered.time", clock)
+    monkeypatch.setattr("streamfw_postgres.own_tables.lost_claims.time", clock)
+    monkeypatch.setattr("streamfw.brokerkit.leases.in_doubt.time", clock)
 
 
 @pytest.mark.parametrize("fraction", [0.0, 0.01, 0.5, 0.99])

@@ -13,8 +13,8 @@ PLACES = list(product(["orders", "returns"], ["billing", "shipping"]))
 
 
 async def test_a_removal_goes_through_all_pages_of_its_group(local_url, monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.sql.discarding.PORTION", 2)
-    monkeypatch.setattr("streamfw_postgres.admin.discarding._ROWS_PER_PORTION", 2)
+    monkeypatch.setattr("streamfw.brokerkit.sql.removal.PORTION", 2)
+    monkeypatch.setattr("streamfw_postgres.admin.removal._ROWS_PER_PORTION", 2)
     ids = ["c1", "a1", "a2", "a3", "b", "b1", "b", "c2", "c3", "c4"]
     steps = [
         (Removal(prefix="a"), ["a1", "a2", "a3"]),

@@ -13,7 +13,7 @@ from streamfw.errors import BrokerRefused, ConfigError, Unavailable
 from streamfw.message import Headers, Outgoing
 from streamfw.outcome import ACK, Retry
 from streamfw_sqlite import SqliteBroker
-from streamfw_sqlite.worker import ConnectionThread
+from streamfw_sqlite.connection_thread import ConnectionThread
 from tests.helpers import eventually
 
 

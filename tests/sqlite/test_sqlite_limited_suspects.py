@@ -142,7 +142,7 @@ async def test_a_suspect_that_never_ends_lets_the_others_continue(tmp_path, monk
 
 
 async def test_a_claim_that_hangs_keeps_no_suspect_of_another_subscriber_waiting(tmp_path, monkeypatch):
-    monkeypatch.setattr("streamfw.engine.runtime.control.COMMIT_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.pump_controller.COMMIT_TIMEOUT_SECONDS", 0.05)
     app, handled = App(brokers=await suspected(tmp_path / "queues.db", 1)), []
     claiming, answer = asyncio.Event(), asyncio.Event()
 

@@ -16,10 +16,10 @@ from streamfw.message import Outgoing
 from streamfw.outcome import ACK
 from streamfw_sqlite.broker import migrate
 from streamfw_sqlite.columns import DeclaredColumn, column_facts
+from streamfw_sqlite.connection_thread import ConnectionThread
 from streamfw_sqlite.errors import classify_failure, translated
 from streamfw_sqlite.report_files import ReportFiles
 from streamfw_sqlite.transaction import WriteLock
-from streamfw_sqlite.worker import ConnectionThread
 from tests.helpers import PATIENCE
 
 TABLE = QueueTable("job", id="id", done="done", due="due")

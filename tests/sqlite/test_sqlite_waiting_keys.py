@@ -18,7 +18,7 @@ def of_keys(*keys, **fields):
 
 @pytest.fixture
 def marks_at_once(monkeypatch):
-    monkeypatch.setattr("streamfw.brokerkit.sql.passed_keys._SAMPLE_SECONDS", 0.0)
+    monkeypatch.setattr("streamfw.brokerkit.sql.skip_marks._SAMPLE_SECONDS", 0.0)
 
 
 async def handled(source, limit=100):

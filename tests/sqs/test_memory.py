@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from streamfw.features.sqs import budget, endpoint, managing, sending, shapes
+from streamfw.features.sqs import budget, endpoint, management, sending, shapes
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw.features.sqs.redrive import MoveTaskRunner
 from streamfw_postgres import PostgresBroker
@@ -45,7 +45,7 @@ async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attr
         try:
             values = {"a": shapes.AttributeValue("String", LARGE)} if in_attribute else None
             for name in "ababab":
-                await managing.create_queue(call, shapes.CreateQueueRequest(name, {"VisibilityTimeout": "3600"}))
+                await management.create_queue(call, shapes.CreateQueueRequest(name, {"VisibilityTimeout": "3600"}))
                 await sending.send_message(call, shapes.SendEntry(name, "", "x" if values else LARGE, None, values))
             receives = asyncio.gather(*map(receive, "ababab"))
             await eventually(lambda: len(begun) >= 2)

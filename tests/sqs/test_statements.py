@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from streamfw.features.sqs import managing, receiving, sending, shapes
+from streamfw.features.sqs import management, receiving, sending, shapes
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw_postgres import PostgresBroker
 
@@ -22,7 +22,7 @@ async def test_concurrent_requests_share_statements(database):
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
         call = Call(Queues(await connection.sqs_catalog(), Options()), "", None, None)
         try:
-            await managing.create_queue(call, shapes.CreateQueueRequest("q", {"VisibilityTimeout": "3600"}))
+            await management.create_queue(call, shapes.CreateQueueRequest("q", {"VisibilityTimeout": "3600"}))
             await cycle(0)
             call.queues.doubt()
             before = connection.sent

@@ -16,7 +16,7 @@ from tests.helpers import eventually, pumps_of
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
     monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.01)
-    monkeypatch.setattr("streamfw.engine.runtime.flow.NOT_BEGUN_DELAY_RANGE", (0.01, 0.02))
+    monkeypatch.setattr("streamfw.engine.runtime.outcome_dispatcher.NOT_BEGUN_DELAY_RANGE", (0.01, 0.02))
 
 
 @pytest.fixture

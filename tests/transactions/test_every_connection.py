@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 OPENERS = {
     "streamfw_postgres.sessions.database": "all of `SESSIONS`, and short ones with a time limit of their own",
     "streamfw_postgres.sessions.login": "the same on a server that is not embedded",
-    "streamfw_postgres.sessions.blocking": "the way `own session` of `OF_HANDLERS`",
+    "streamfw_postgres.sessions.psycopg_connections": "the way `own session` of `OF_HANDLERS`",
     "streamfw_postgres.offsets": "each statement has a time limit",
     "streamfw_mysql.login": "each statement of ours has a time limit, and `OF_HANDLERS` has the rest",
     "streamfw.orm.sqlalchemy": "the ways `own ..` of `OF_HANDLERS`",

@@ -509,7 +509,7 @@ async def test_a_plugin_may_compare_the_connections_of_all_handlers(site, maker)
 @on("sqlite")
 @pytest.mark.parametrize(("balance", "warnings"), [(100, 1), (0, 0)], ids=["has written", "has found no row"])
 async def test_a_task_that_passes_uncommitted_writes_warns(site, maker, balance, warnings, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 0.01)
 
     async def read_total(has_begun):
         await has_begun.wait()

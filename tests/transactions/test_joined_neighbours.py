@@ -27,7 +27,7 @@ ONCE = {"attempts": 1, "middleware": []}
 @on("sqlite")
 @pytest.mark.parametrize("other", ["publish", "parameter", "publish with the parameter"])
 async def test_the_rollback_of_a_session_spares_the_work_of_a_waiting_task(site, maker, other, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
     has_written = asyncio.Event()
 
     async def undone():
@@ -51,8 +51,8 @@ async def test_the_rollback_of_a_session_spares_the_work_of_a_waiting_task(site,
 
 @on("postgres")
 async def test_a_writer_waits_longer_for_a_lock_or_a_stream(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 0.001)
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_LOCKS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 0.001)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_LOCKS_AFTER_SECONDS", 600.0)
     order = []
 
     async def writer(has_begun):
@@ -128,7 +128,7 @@ async def test_reads_of_the_parameter_and_listeners_of_statements_allow_a_rollba
 
 @on("sqlite")
 async def test_the_listener_of_a_statement_does_not_wait_for_another_task(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
     has_written = asyncio.Event()
     has_listened = asyncio.Event()
     engine = maker.kw["bind"].sync_engine

@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session, scoped_session
 from streamfw import App, Batch, SharedCommit, current_connection, outside_transaction, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.integrations.dishka import FromDishka, setup_dishka
-from streamfw.orm.effects import Effect, parse_statement
 from streamfw.orm.sqlalchemy import Sessions
+from streamfw.orm.statement_effects import Effect, parse_statement
 from tests.services.proxy import Proxy
 
 from .layered import maker_of
@@ -146,7 +146,7 @@ async def test_a_blocking_session_in_the_event_loop_is_refused(site, caplog):
 
 @on("postgres", "mysql")
 async def test_concurrent_sessions_that_lock_a_row_lose_no_update(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
     site.sql("insert into sale values (0)")
 
     async def increment():
@@ -179,8 +179,8 @@ async def test_concurrent_sessions_that_lock_a_row_lose_no_update(site, maker, m
 async def test_sessions_that_wait_for_each_other(
     site, maker, first, second, then, starts_inside, is_refused, caplog, monkeypatch
 ):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 0.01)
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_LOCKS_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_LOCKS_AFTER_SECONDS", 0.05)
 
     async def other_task(has_begun):
         await has_begun.wait()
@@ -207,7 +207,7 @@ async def test_sessions_that_wait_for_each_other(
 
 @on("postgres")
 async def test_repeatable_read_loses_no_update(site, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.turns.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
     site.sql("insert into sale values (0)")
     interferences = ["update sale set id = 10 where id = 0"]
 

@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
 from streamfw import App, Drop, SharedCommit
-from streamfw.contracts.store.own_commits import without_commits
+from streamfw.contracts.store.commit_filter import without_commits
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from tests.helpers import eventually

@@ -19,10 +19,10 @@ from streamfw.broker import Capabilities, Connection, Delivery, Health, Settleme
 from streamfw.codec import JsonCodec
 from streamfw.engine.assembly.calls.signature import compile_call
 from streamfw.engine.assembly.calls.wrappers import dead_letter_of
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import PumpPlan
-from streamfw.engine.runtime.working.context import yield_to_loop
+from streamfw.engine.runtime.pump_plan import PumpPlan
+from streamfw.engine.runtime.worker_context import yield_to_loop
 from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError, SettleError
 from streamfw.message import Headers, Outgoing
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry

@@ -14,12 +14,12 @@ from streamfw.errors import (
     Unavailable,
     Unsupported,
 )
-from streamfw.errors.commits import as_handler_error
+from streamfw.errors.commit_errors import as_handler_error
 from streamfw.errors.publishes import with_cause
 from streamfw.message import ERROR_PLACE, TRACEBACK, MessageBatch
-from streamfw.outcome import Ack, Alone, Backoff, DeadLetter, Drop, NotYet, Reject, Retry, asking, reading
-from streamfw.outcome.deciding import Options
+from streamfw.outcome import Ack, Alone, Backoff, DeadLetter, Drop, NotYet, Reject, Retry, call_result, reading
 from streamfw.outcome.policy import Policy
+from streamfw.outcome.verdicts import Options
 from tests.unit.engine.runtime.scenes import message, messages, names_of
 
 EXACT = Backoff(jitter=False)
@@ -234,15 +234,15 @@ def test_the_result_of_a_part_is_translated_to_its_batch():
 async def test_a_success_whose_writes_were_undone_runs_again(names, result, expected):
     async def call(batch):
         again = messages("5 2")
-        asking.record_undone([*messages("1 3 4"), *again])
-        asking.clear_undone(again)
+        call_result.record_undone([*messages("1 3 4"), *again])
+        call_result.clear_undone(again)
         if isinstance(result, Ack):
             raise result
         return result
 
-    asking.BATCH_CALL.set(asking.BatchCall(Options()))
+    call_result.BATCH_CALL.set(call_result.BatchCall(Options()))
     batch = MessageBatch(messages(names), [])
-    answers = asking.answers_for(batch, await asking.repeat_undone_alone(batch, call))
+    answers = call_result.answers_for(batch, await call_result.repeat_undone_alone(batch, call))
     assert [type(answer.outcome_or_error) for answer in answers] == expected
 
 
@@ -254,12 +254,12 @@ async def test_providers_note_the_successes_that_they_roll_back(transactional, u
     results = [[None, Drop, None], None]
     batch = MessageBatch(messages("1 2 3"), [])
     batch.unit = object() if transactional else None
-    assert asking.keeps_writes(batch, results[0]) != transactional
-    asking.BATCH_CALL.set(asking.BatchCall(Options(transactional=transactional)))
-    call = asking.with_batch_recorded(
-        lambda batch: asking.call_in_providers(nullcontext(), handle), has_middleware=False
+    assert call_result.keeps_writes(batch, results[0]) != transactional
+    call_result.BATCH_CALL.set(call_result.BatchCall(Options(transactional=transactional)))
+    call = call_result.with_batch_recorded(
+        lambda batch: call_result.call_in_providers(nullcontext(), handle), has_middleware=False
     )
     for expected in (undone, ""):
         await call(batch)
-        assert names_of(asking.BATCH_CALL.get().undone.values()) == expected
-    assert asking.reason_to_undo("the value of a single message") is None
+        assert names_of(call_result.BATCH_CALL.get().undone.values()) == expected
+    assert call_result.reason_to_undo("the value of a single message") is None

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 import streamfw
 from streamfw import App, Batch, Limit, Retry, Router, Template
-from streamfw.app import listing
+from streamfw.app import process_report
 from streamfw.engine.runtime.pump import Pump
 from streamfw.memory import store
 from streamfw.memory.source import MemorySource
@@ -327,8 +327,8 @@ async def test_the_calls_of_a_start_grow_with_the_tenants(in_lifespan):
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 51])
 async def test_tenants_are_looked_at_only_for_a_report(tmp_path, monkeypatch, count):
-    monkeypatch.setattr(listing, "CHECK_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(listing, "REPORT_INTERVAL_SECONDS", 600)
+    monkeypatch.setattr(process_report, "CHECK_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(process_report, "REPORT_INTERVAL_SECONDS", 600)
     app = app_of(hang, count, f"sqlite:///{tmp_path}/queues.db")
     snapshot = app.snapshot
     taken = []

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw.brokerkit.leases import waiters
+from streamfw.brokerkit.leases import lock_waiters
+from streamfw.brokerkit.leases.lock_waiters import LockWaiters, QueueEntry
 from streamfw.brokerkit.leases.rows import OpenRows
-from streamfw.brokerkit.leases.waiters import LockWaiters, QueueEntry
 
 
 class Queue:
@@ -19,8 +19,8 @@ class Queue:
         self.locked = set()
         self.read = 0
         self.now = 0.0
-        monkeypatch.setattr(waiters, "_PAGE_ROWS", 5)
-        monkeypatch.setattr(waiters, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(lock_waiters, "_PAGE_ROWS", 5)
+        monkeypatch.setattr(lock_waiters, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.out = OpenRows()
         self.waiters = LockWaiters(self, self, self.out)
 

@@ -15,10 +15,10 @@ from benchmarks.peers.ruststream import CREATE, TABLE
 from streamfw import App, Publisher, subscriber
 from streamfw.brokerkit.own_tables.options import Form, QueueTable
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.own.catalog import read_table_info
-from streamfw_postgres.own.claims import ClaimSql
-from streamfw_postgres.own.endings import SettleSql
-from streamfw_postgres.own.sql import TableSql
+from streamfw_postgres.own_tables.catalog import read_table_info
+from streamfw_postgres.own_tables.claims import ClaimSql
+from streamfw_postgres.own_tables.settling import SettleSql
+from streamfw_postgres.own_tables.sql import TableSql
 from streamfw_postgres.sessions.settings import PLANNER_SETTINGS, initialize_session
 
 REPLIES = QueueTable("reply", id="id", payload="payload")

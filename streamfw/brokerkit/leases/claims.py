@@ -19,12 +19,12 @@ from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop
 
-from .outcomes import OutcomeWriter
+from .in_doubt import FindsUnseen, InDoubtClaims
+from .isolation import count_deliverable
+from .lock_waiters import LockWaiters
+from .outcome_writer import OutcomeWriter
 from .rows import Claim, OpenRows, Row, RowId, new_token
-from .suspects import count_deliverable
 from .table import TableStatements
-from .unanswered import FindsUnseen, InDoubtClaims
-from .waiters import LockWaiters
 
 _INITIAL_BODY_BYTES = 64 * 1024  # the assumed size of a body until one has been seen
 

@@ -16,9 +16,9 @@ from typing import Generic, Protocol, cast
 from streamfw.broker import Settlement, Subscription
 from streamfw.outcome import RELEASE
 
+from .isolation import RowIsolation
 from .lost_rows import LostRows
 from .rows import OpenRows, Row, RowId
-from .suspects import RowIsolation
 from .table import TableStatements
 
 

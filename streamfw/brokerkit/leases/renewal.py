@@ -18,11 +18,11 @@ from collections.abc import Callable, Sequence
 from typing import Generic
 
 from streamfw.broker import Delivery, PumpControl
-from streamfw.brokerkit.leases.keeping import keep_renewing
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
 
+from .heartbeat import keep_renewing
 from .rows import Claim, LeaseStatements, OpenRows, Row
 from .term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, renewal_retry_delay
 

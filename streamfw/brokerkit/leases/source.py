@@ -18,27 +18,27 @@ from contextlib import suppress
 from typing import Generic, Protocol, cast
 
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
-from streamfw.brokerkit.polls import PollInterval
+from streamfw.brokerkit.poll_interval import PollInterval
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.outcome import RELEASE
 from streamfw.util.cancellation import to_its_end
 
 from .attempts import AttemptWriter
-from .candidate import Candidate
+from .claim_state import ClaimState
 from .claims import Claimed, Claims
-from .due import DueRowReader, find_claimable_rows
-from .failures import FailureRate
+from .due_rows import DueRowReader, find_claimable_rows
+from .election import Candidate
+from .failure_rate import FailureRate
+from .isolation import Neighbour, RowIsolation
+from .lock_waiters import LOCK_POLL_SECONDS
 from .lost_rows import LostRows
-from .outcomes import OutcomeWriter
+from .outcome_writer import OutcomeWriter
 from .put_back import RequeueBuffer
 from .reconnection import Reconnection
 from .renewal import Renewer
 from .rows import OpenRows, Row, RowId
-from .suspects import Neighbour, RowIsolation
 from .table import RowUpdate, TableStatements
-from .timing import ClaimState
-from .waiters import LOCK_POLL_SECONDS
 
 # Seconds that closing may take if the server does not answer.
 CLOSE_TIMEOUT_SECONDS = 4.0

@@ -25,8 +25,8 @@ from streamfw.contracts.administration import (
 from streamfw.contracts.subscription import Subscription
 from streamfw.message import Message
 
-from .discarding import with_table_source
-from .letters import CombinedDeadLetters
+from .dead_letters import CombinedDeadLetters
+from .removal import with_table_source
 from .routes import Reader, TableRoutes
 
 # A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept

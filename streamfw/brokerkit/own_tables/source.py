@@ -12,8 +12,8 @@ from typing import Final, cast
 from streamfw.broker import Delivery, Health, Settlement, Subscription
 from streamfw.brokerkit.failover import FailoverCounter
 from streamfw.brokerkit.leases.claims import Claims
-from streamfw.brokerkit.leases.due import DueRowReader
-from streamfw.brokerkit.leases.outcomes import OutcomeWriter
+from streamfw.brokerkit.leases.due_rows import DueRowReader
+from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
 from streamfw.brokerkit.leases.rows import Claim, OpenRows, RowId
 from streamfw.brokerkit.leases.source import SourceOwner, TableSource
 from streamfw.brokerkit.leases.table import BACK, RowUpdate, update_for_outcome
@@ -21,7 +21,7 @@ from streamfw.errors import BrokerRefused, SettleError
 from streamfw.outcome import ACK, RELEASE
 
 from .options import QueueTable
-from .retries import RetryMemory
+from .retry_memory import RetryMemory
 from .rows import Obstructed, OwnTableStatements, SkippedRows, TableRow, UnclaimableRow
 
 _MAX_UNCLAIMABLE_ROWS: Final = 1000  # with more of them in succession, the table or its SQL is at fault

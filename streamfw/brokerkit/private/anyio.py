@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
-from streamfw.util.waiting import run_in_loop
+from streamfw.util.sync_bridge import run_in_loop
 
 WORKER_THREADS: Final = PrivateParts(
     "anyio",

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.own_tables.letters import copied_row
+from streamfw.brokerkit.own_tables.dead_letters import copied_row
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.contracts.administration import LETTERS_PER_PAGE, DeadLetters, QueueStatus
 from streamfw.errors import NotPutBack

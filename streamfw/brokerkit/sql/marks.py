@@ -17,7 +17,7 @@ from streamfw.errors import BrokerRefused
 
 from .database import SECOND, Database, Session, chunks, qmarks
 from .schema import as_key
-from .units import SqlUnit
+from .transactions import SqlUnit
 
 _BY_KEY = "consumer = ? and message_id = ?"
 

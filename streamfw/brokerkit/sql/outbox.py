@@ -26,7 +26,7 @@ from .database import SECOND, Database, ResultRow, Session, chunks, qmarks
 from .layout import delete_messages
 from .queues import StandardTable, text_mistake
 from .schema import as_key
-from .units import SqlUnit
+from .transactions import SqlUnit
 
 # A held row is stored with the priority 0. Then it gets this one, and a negative digest of its key as an expired
 # lease. So the index of leases finds it by key, and other messages pay for no further index.

@@ -12,16 +12,21 @@ from logging import Logger
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.own_tables.commands import as_dead_letter, collect_statuses, refuse_if_not_pending, restore_row
-from streamfw.brokerkit.own_tables.filling import CLEARED_EXPIRY
+from streamfw.brokerkit.own_tables.admin_logic import (
+    as_dead_letter,
+    collect_statuses,
+    refuse_if_not_pending,
+    restore_row,
+)
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.role_values import CLEARED_EXPIRY
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.contracts.administration import DeadLetters, QueueStatus
 from streamfw.message import Headers, Message
 
 from .database import SECOND, Database, Session, chunks
-from .inserts import OwnInserts, insert_row
+from .own_inserts import OwnInserts, insert_row
 from .own_layout import OwnLayout
 from .own_rows import due_condition, records_to_rows, row_from_json, select_list
 from .queues import StandardTable

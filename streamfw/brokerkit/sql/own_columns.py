@@ -19,8 +19,8 @@ from uuid import UUID
 import msgspec
 
 from streamfw.brokerkit.own_tables.facts import ColumnFacts
-from streamfw.brokerkit.own_tables.filling import RoleValue, TimeValue
 from streamfw.brokerkit.own_tables.publishing import without_years
+from streamfw.brokerkit.own_tables.role_values import RoleValue, TimeValue
 from streamfw.codec.row_types import AcceptedTypes, json_value, takes_text
 
 from .database import SECOND

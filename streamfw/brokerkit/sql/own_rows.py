@@ -27,9 +27,9 @@ from streamfw.brokerkit.leases.table import (
     RowUpdate,
     dead_letter_headers_of,
 )
-from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
+from streamfw.brokerkit.own_tables.dead_letters import ROW_HEADER, ROW_ORIGIN_HEADER
 from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
-from streamfw.brokerkit.own_tables.retries import REFUSAL_COOLDOWN_SECONDS
+from streamfw.brokerkit.own_tables.retry_memory import REFUSAL_COOLDOWN_SECONDS
 from streamfw.brokerkit.own_tables.rows import (
     STILL_PENDING_TEXT,
     Obstructed,
@@ -40,7 +40,7 @@ from streamfw.brokerkit.own_tables.rows import (
     attempts_to_store,
     estimate_recovered,
 )
-from streamfw.brokerkit.own_tables.rules import check_lost_columns
+from streamfw.brokerkit.own_tables.validation import check_lost_columns
 from streamfw.codec.frozen_time import encode_date
 from streamfw.errors import BrokerError, BrokerRefused, UnknownRefusal
 from streamfw.message import Outgoing

@@ -18,8 +18,8 @@ from streamfw.errors import PublishError, Rejected, TooLarge, Unroutable
 from streamfw.message import Outgoing
 
 from .database import SECOND, Dialect, Session, Work, chunks, qmarks
-from .inserts import OwnInserts
 from .layout import CONTENT_COLUMNS
+from .own_inserts import OwnInserts
 from .unique import UniqueKeys
 
 _WriteGroups: TypeAlias = Callable[[Work[Mapping[str, int]]], Awaitable[Mapping[str, int]]]

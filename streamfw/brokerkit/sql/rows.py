@@ -22,10 +22,10 @@ from typing import Any
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.leases.due import MAX_DUE_ROWS, DueRow
+from streamfw.brokerkit.leases.due_rows import MAX_DUE_ROWS, DueRow
+from streamfw.brokerkit.leases.in_doubt import is_about_to_expire
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import DEAD, FailureType, RowUpdate
-from streamfw.brokerkit.leases.unanswered import is_about_to_expire
 from streamfw.brokerkit.own_tables.rows import FencedRows, SkippedRows, TableRow
 from streamfw.errors import BrokerError
 from streamfw.message import Headers

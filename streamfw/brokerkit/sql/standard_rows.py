@@ -22,8 +22,8 @@ from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow, attempts_t
 from streamfw.brokerkit.suspects import ALONE
 
 from .database import SECOND, ResultRow, Session, chunks, qmarks
-from .passed_keys import SkipMarks
 from .rows import SqlRow, SqlRows
+from .skip_marks import SkipMarks
 
 _PROMOTE_SECONDS: Final = 0.05  # between two searches for due rows, while there is a backlog
 # A row that still has a token was never settled, which counts as a crash. The count stops at 50.

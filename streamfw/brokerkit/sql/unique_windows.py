@@ -49,7 +49,7 @@ class UniqueWindows:
 
 
 class SqlWindows:
-    """The windows of an `SqlConnection` that is a store; see `streamfw.discarding.stored`."""
+    """The windows of an `SqlConnection` that is a store; see `streamfw.discarding.delayed_messages`."""
 
     database: Database
 

@@ -34,8 +34,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
-from streamfw.app.emptiness import QUEUES_EMPTY_EXIT_CODE
 from streamfw.app.restart import REPLACE_EXIT_CODE
+from streamfw.app.until_empty import QUEUES_EMPTY_EXIT_CODE
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import CommandError
 from streamfw.observe.health import AppHealth

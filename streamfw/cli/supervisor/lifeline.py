@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from streamfw.app.deadline import CLOSE_GRACE_SECONDS
+from streamfw.app.exit_deadline import CLOSE_GRACE_SECONDS
 from streamfw.observe.http.reports import Report, report_of
 
 if TYPE_CHECKING:

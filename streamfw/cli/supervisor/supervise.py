@@ -14,7 +14,7 @@ from streamfw.observe.http.reports import Report
 from streamfw.observe.http.server import ServedProcesses, serving
 
 from .fleet import Fleet
-from .parent import handling_signals
+from .signals import handling_signals
 
 __all__ = ["HttpPort", "reload", "supervise"]
 

@@ -16,7 +16,7 @@ from typing import ClassVar, Final, Protocol, TypeAlias, TypeVar
 
 from streamfw.contracts.optional import Contract
 from streamfw.errors import Unsupported
-from streamfw.errors.endings import ends_app
+from streamfw.errors.fatal_errors import ends_app
 from streamfw.util.cancellation import wait_despite_cancellation
 
 from .watch import StatementWatch

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerRefused
 
-from .own_commits import without_commits, words_by_statement
+from .commit_filter import without_commits, words_by_statement
 
 LOCK_WAIT: Final = 0.1
 """Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to

@@ -20,15 +20,15 @@ from streamfw.features.scheduling.scheduler import Scheduler
 from streamfw.inbox.inbox import inbox_warnings
 from streamfw.vocabulary.declaration import Declaration
 
-from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
+from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .findings import Findings
 from .resources.components import component_mistakes, components_among
-from .resources.publisher_use import PublisherBuilder, unread_message_warnings
+from .resources.publishers import PublisherBuilder, unread_message_warnings
 from .resources.services import Services, make_services
 from .selection import SubscriberSelection
-from .subscribing.handlers import HandlerCompiler
-from .subscribing.subscribers import SubscriberBuilder
-from .subscribing.template_use import mark_templates
+from .subscribers.handlers import HandlerCompiler
+from .subscribers.subscriber_builder import SubscriberBuilder
+from .subscribers.templates import mark_templates
 from .tables.table_routes import route_subscriber, routes_of
 
 

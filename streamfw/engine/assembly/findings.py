@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.errors import BuildError, ConfigError, StreamError, text_with_location
 from streamfw.util.functions import location_of
-from streamfw.util.near import near
+from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import Declaration
 
 

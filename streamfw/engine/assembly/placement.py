@@ -17,18 +17,18 @@ from numbers import Real
 from typing import Any
 
 from streamfw.brokerkit.private.django import under_django_tests
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.codec import Codec
 from streamfw.config.settings import Settings
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
-from streamfw.engine.runtime.calling.second_look import with_lease_check_in_thread
+from streamfw.engine.runtime.lease_check import with_lease_check_in_thread
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.message import Message
 from streamfw.orm.base import run_on_loan
-from streamfw.util.advice import seconds_remedy
 from streamfw.util.functions import RunLocation, is_async, run_location_of
+from streamfw.util.remedies import seconds_remedy
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Declaration
 

@@ -12,7 +12,7 @@ from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import name_of
-from streamfw.util.near import near
+from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Declaration
 from streamfw.vocabulary.template import shape_of
 

@@ -20,7 +20,7 @@ from streamfw.inbox import Inbox
 from streamfw.orm.base import Orm
 from streamfw.vocabulary.declaration import Declaration
 
-from .parameters.unit_types import needs_transaction
+from .parameters.transaction_hints import needs_transaction
 
 
 class TransactionPlan(msgspec.Struct, frozen=True, kw_only=True):

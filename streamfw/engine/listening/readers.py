@@ -9,7 +9,7 @@ from streamfw.broker import Delivery, Health, Settlement, Source
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import MessagesMissed, SettleError
 from streamfw.message import Headers, Message
-from streamfw.util.seldom import LogThrottle
+from streamfw.util.log_throttle import LogThrottle
 
 from .buffer import ListenerBuffer
 from .feed import BroadcastFeed

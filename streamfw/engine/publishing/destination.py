@@ -11,7 +11,7 @@ from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.tracked import Tracked
-from streamfw.outbox.waiting import WaitingMessages
+from streamfw.outbox.waiting_messages import WaitingMessages
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):

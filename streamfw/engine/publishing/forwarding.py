@@ -9,13 +9,13 @@ from typing import TypeAlias
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
 from streamfw.errors import BrokerError, OutcomeUnknown, PublishError, Unavailable
-from streamfw.jobs.sending import JobSender
+from streamfw.jobs.sender import JobSender
 from streamfw.message import DUE, JOB_HEADER, Outgoing, Placed, with_due
 
-from .broadcasting import PublishedBroadcasts
+from .broadcasts import PublishedBroadcasts
 from .destination import Destination
 from .targets import AwaitedConnection, TargetChooser
-from .unheard import resolve_unroutable
+from .unroutable import resolve_unroutable
 
 EndDiscarded: TypeAlias = Callable[[Outgoing, Placed], Awaitable[None]]
 """Cancels the job whose unique message the broker has discarded when a message was forwarded.

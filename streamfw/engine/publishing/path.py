@@ -17,29 +17,29 @@ from uuid import UUID
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.codec import Codec
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.runtime.connecting.reachability import Reachability
+from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
-from streamfw.jobs.sending import JobSender
+from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.orm.escapes import check_effect, check_using, may_escape
 from streamfw.unit_of_work import CURRENT_UNIT
-from streamfw.util.advice import not_seconds_error
 from streamfw.util.conversions import exact_text, id_text, name_text, seconds_of
+from streamfw.util.remedies import not_seconds_error
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
-from .broadcasting import queue_only_error
-from .cancelling import cancel_or_reschedule
+from .broadcasts import queue_only_error
+from .cancellation import cancel_or_reschedule
 from .destination import Destination
 from .forwarding import EndDiscarded, Forwarder
-from .preparing import MessagePreparer
-from .refusals import RefusalLog
+from .preparer import MessagePreparer
+from .refusal_log import RefusalLog
 from .replies import ReplyInbox
-from .requesting import Requester
+from .requester import Requester
 from .targets import TargetChooser
-from .transmitting import Transmitter
+from .transmitter import Transmitter
 
 
 class PublishPath:

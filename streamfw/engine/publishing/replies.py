@@ -24,18 +24,18 @@ from streamfw.broker import REPLY_PREFIX, Capabilities, Connection, Order, Subsc
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
-from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.state.plan import PumpPlan
+from streamfw.engine.runtime.pump_plan import PumpPlan
+from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import CORRELATION_ID, NO_HEADERS, REPLY_TO, Headers, Message, Outgoing, new_message_id
 from streamfw.observe.logs import about
 from streamfw.outcome.policy import Policy
 from streamfw.outcome.reading import is_value
-from streamfw.util.seldom import LogThrottle
+from streamfw.util.log_throttle import LogThrottle
 from streamfw.vocabulary.middleware import Call
 
-from .broadcasting import queue_only_error
+from .broadcasts import queue_only_error
 
 logger = logging.getLogger("streamfw")
 REPLY_GROUP = "replies"

@@ -12,7 +12,7 @@ from uuid import UUID
 from streamfw.errors import NotRunning, PublishError
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.escapes import expose_caller_stack
-from streamfw.util.waiting import run_in_loop, run_in_this_thread
+from streamfw.util.sync_bridge import run_in_loop, run_in_this_thread
 from streamfw.vocabulary.payloads import check_payloads
 
 from .publisher import Publisher

@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from streamfw.broker import Connection, UnitOfWork
-from streamfw.engine.runtime.connecting.reachability import Reachability
+from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import Outgoing
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.escapes import check_effect, check_using
-from streamfw.outbox.unit import OutboxUnit
+from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 
 from .destination import Destination

@@ -22,17 +22,17 @@ from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
 
-from .control import PumpController
-from .fetching.fetcher import Fetcher, SourceReopener
-from .fetching.surplus import PrefetchRelease
-from .flow import OutcomeDispatcher
-from .health.diagnosis import PumpDiagnoser
-from .health.stall_evidence import StallEvidence
-from .health.unstarted import UnstartedMessages
-from .holding.handover import Handover
-from .holding.holds import WorkerPauses
-from .state.life import Lifecycle, PumpPhase
-from .state.plan import PumpPlan
+from .fetcher import Fetcher, SourceReopener
+from .key_handover import Handover
+from .outcome_dispatcher import OutcomeDispatcher
+from .prefetch_release import PrefetchRelease
+from .pump_controller import PumpController
+from .pump_diagnosis import PumpDiagnoser
+from .pump_lifecycle import Lifecycle, PumpPhase
+from .pump_plan import PumpPlan
+from .stall_evidence import StallEvidence
+from .unstarted_messages import UnstartedMessages
+from .worker_pauses import WorkerPauses
 
 # Seconds for the last settlements after the handlers' deadline, and for each further step of a drain.
 GRACE_SECONDS = 5.0

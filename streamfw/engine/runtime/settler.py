@@ -35,8 +35,8 @@ from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, Settle
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop
 from streamfw.util.printable import one_line
 
-from .connecting.reachability import Reachability
-from .state.plan import OutcomeRecorder
+from .pump_plan import OutcomeRecorder
+from .reachability import Reachability
 
 LINGER_FACTOR = 8.0  # times the duration of the last settlement
 MAX_LINGER_SECONDS = 0.02

@@ -28,18 +28,18 @@ from typing import Any
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.contracts.limits import Limit, LimitKind, NamedLimit
-from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.supervisor import Supervisor
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.message import JOB_HEADER
 from streamfw.outcome import NotYet
 from streamfw.vocabulary.middleware import Call
 
-from .crew import WorkerQuota
-from .crew_member import QuotaMember
 from .gate import Gate
+from .quota_member import QuotaMember
 from .reservations import MAX_GATES_PER_REQUEST, Reservations
+from .worker_quota import WorkerQuota
 
 __all__ = ["Limiter", "choose_by_key", "with_limits"]
 

@@ -20,10 +20,10 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.leases.waiters import LOCK_POLL_SECONDS
+from streamfw.brokerkit.leases.lock_waiters import LOCK_POLL_SECONDS
 from streamfw.contracts.limits import Limit, LimitKind
-from streamfw.contracts.slot import WorkerState
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
+from streamfw.contracts.worker_state import WorkerState
 
 from .limiter import Limiter, _is_lock
 from .reservations import MAX_GATES_PER_REQUEST, Reservations

@@ -43,7 +43,7 @@ from functools import partial
 import msgspec
 
 from streamfw.broker import Connection, Subscription
-from streamfw.brokerkit.leases.keeping import keep_renewing
+from streamfw.brokerkit.leases.heartbeat import keep_renewing
 from streamfw.brokerkit.leases.term import PERMIT_LEASE_SECONDS, RENEW_AFTER, VALID_FOR, term_of
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.limits import (

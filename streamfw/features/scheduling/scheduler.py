@@ -30,7 +30,7 @@ from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import CONTENT_TYPE, DUE, JOB_HEADER, Headers, Outgoing
 from streamfw.util.clock import wall_time
 
-from .runs import record_run
+from .last_run import record_run
 from .schedule import Schedule
 
 logger = logging.getLogger("streamfw")

@@ -32,9 +32,9 @@ from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerRefused
 
 from .inspection import group_status, inspect_group
-from .machine import RequestResult, StateMachine
 from .replica import Replica
 from .requests import Request, Seek
+from .state_machine import RequestResult, StateMachine
 
 logger = logging.getLogger("streamfw.shared")
 

@@ -22,11 +22,11 @@ from streamfw.contracts.supervisor import Supervisor
 
 from .handover import recover_position, take_over_positions
 from .inspection import group_status
-from .machine import ClaimResult, ClaimStatus
 from .replica import Receiver, Replica
 from .requests import Claim, Extend, Finish, FollowedKey, Request, Return, Seek
-from .returned import RequeuedMessages
+from .requeued import RequeuedMessages
 from .scanner import UNREADABLE_RETRY_SECONDS, Scanner
+from .state_machine import ClaimResult, ClaimStatus
 
 Receipt: TypeAlias = tuple[int, int]
 """The token of a claim and the address of a message; see `SharedDelivery.receipt`."""

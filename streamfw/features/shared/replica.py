@@ -34,8 +34,8 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnav
 from streamfw.util.cancellation import ended
 
 from . import snapshots
-from .machine import ClaimResult, RequestResult, StateMachine
 from .requests import Claim, Extend, JournalRow, Refill, Request, Return, Seek, decode_row, encode_row, validate
+from .state_machine import ClaimResult, RequestResult, StateMachine
 
 log = logging.getLogger("streamfw.shared")
 

@@ -13,8 +13,8 @@ import msgspec
 from streamfw.contracts.logs import pack_int64s, unpack_int64s
 
 from .backlog import GroupLimits, KeyState, ParkedKey
-from .machine import DeliveryHistory, Lease, LeaseKind, StateMachine
 from .requests import Int64, seal, unseal
+from .state_machine import DeliveryHistory, Lease, LeaseKind, StateMachine
 
 # Attributes of `StateMachine`, in their stored order.
 _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at", "last_pause")

@@ -23,8 +23,8 @@ from functools import cached_property, partial
 from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
+from streamfw.brokerkit.leases.isolation import RowIsolation, count_deliverable
 from streamfw.brokerkit.leases.source import delay_without_worker
-from streamfw.brokerkit.leases.suspects import RowIsolation, count_deliverable
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned

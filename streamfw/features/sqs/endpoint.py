@@ -16,7 +16,7 @@ from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerClosed, StreamError
 from streamfw.message import new_message_id
 
-from . import managing, receiving, redrive, sending, shapes
+from . import management, receiving, redrive, sending, shapes
 from .attributes import MIB
 from .budget import UNBUDGETED_BYTES, Budget
 from .errors import SqsError, quote_value
@@ -56,19 +56,19 @@ OPERATIONS: Final = dict(
         _operation(receiving.delete_message_batch, shapes.ReceiptBatch),
         _operation(receiving.change_message_visibility, shapes.ReceiptEntry),
         _operation(receiving.change_message_visibility_batch, shapes.ReceiptBatch),
-        _operation(managing.create_queue, shapes.CreateQueueRequest),
-        _operation(managing.delete_queue, shapes.QueueRequest),
-        _operation(managing.purge_queue, shapes.QueueRequest),
-        _operation(managing.get_queue_url, shapes.QueueNameRequest),
-        _operation(managing.list_queues, shapes.ListQueuesRequest),
-        _operation(managing.list_dead_letter_source_queues, shapes.ListQueuesRequest),
-        _operation(managing.get_queue_attributes, shapes.GetAttributes),
-        _operation(managing.set_queue_attributes, shapes.SetAttributes),
-        _operation(managing.tag_queue, shapes.TagRequest),
-        _operation(managing.untag_queue, shapes.UntagRequest),
-        _operation(managing.list_queue_tags, shapes.QueueRequest),
-        _operation(managing.add_permission, shapes.PermissionRequest),
-        _operation(managing.remove_permission, shapes.LabelRequest),
+        _operation(management.create_queue, shapes.CreateQueueRequest),
+        _operation(management.delete_queue, shapes.QueueRequest),
+        _operation(management.purge_queue, shapes.QueueRequest),
+        _operation(management.get_queue_url, shapes.QueueNameRequest),
+        _operation(management.list_queues, shapes.ListQueuesRequest),
+        _operation(management.list_dead_letter_source_queues, shapes.ListQueuesRequest),
+        _operation(management.get_queue_attributes, shapes.GetAttributes),
+        _operation(management.set_queue_attributes, shapes.SetAttributes),
+        _operation(management.tag_queue, shapes.TagRequest),
+        _operation(management.untag_queue, shapes.UntagRequest),
+        _operation(management.list_queue_tags, shapes.QueueRequest),
+        _operation(management.add_permission, shapes.PermissionRequest),
+        _operation(management.remove_permission, shapes.LabelRequest),
         _operation(redrive.start_message_move_task, shapes.StartMove),
         _operation(redrive.cancel_message_move_task, shapes.CancelMove),
         _operation(redrive.list_message_move_tasks, shapes.ListMoves),

@@ -14,9 +14,9 @@ from typing import Final
 
 from streamfw.broker import UnitOfWork
 from streamfw.component import Component, UsingSubscriber
-from streamfw.contracts.slot import untimed
 from streamfw.contracts.store.marks import MarkId
 from streamfw.contracts.store.transactions import LOCK_WAIT
+from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError
 from streamfw.inbox.after_verdict import HasSucceeded, after_verdict, call_and_record_successes
 from streamfw.inbox.following import Follower
@@ -26,7 +26,7 @@ from streamfw.inbox.state import InboxState
 from streamfw.message import Message, MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, Retry
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
 

@@ -27,8 +27,8 @@ from functools import partial
 from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.marks import MarkId
 from streamfw.inbox.after_verdict import HasSucceeded, current_verdict_owner
-from streamfw.inbox.identity import failure_mark
 from streamfw.inbox.locks import IdLock
+from streamfw.inbox.mark_ids import failure_mark
 from streamfw.message import Message, MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.unit_of_work import Steps

@@ -12,7 +12,7 @@ from django.core.signals import setting_changed
 from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate
 
-from streamfw.app.advice import ADVISERS
+from streamfw.app.advisers import ADVISERS
 from streamfw.app.sandbox import SandboxState
 from streamfw.config.reading import use_defaults
 from streamfw.orm.base import Orm
@@ -21,9 +21,9 @@ from streamfw.util.django_setup import has_tasks
 
 from .checks import check_brokers, check_imports, check_tables
 from .connections import manage_connections
-from .migrating import create_tables
 from .pools import check_pools, pool_advice
 from .real_databases import record_real_databases
+from .table_migration import create_tables
 from .write_locks import lock_at_begin
 
 

@@ -12,8 +12,8 @@ from streamfw.config.brokers import is_django
 from streamfw.errors import ConfigError
 from streamfw.util.django_setup import has_tasks
 
-from .configured import ConfiguredBroker, configured_brokers
-from .migrating import RUNNING_MIGRATE, table_states
+from .configured_brokers import ConfiguredBroker, configured_brokers
+from .table_migration import RUNNING_MIGRATE, table_states
 from .urls import alias_of, is_in_memory
 
 _SUPPORTED_DRIVERS = {"postgresql": ("psycopg",), "mysql": ("MySQLdb", "pymysql")}

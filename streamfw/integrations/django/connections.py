@@ -17,10 +17,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
-from streamfw.app import stuck
+from streamfw.app import stuck_tasks
 from streamfw.brokerkit.private.django import CONNECTIONS
-from streamfw.contracts.slot import CURRENT_WORKER
-from streamfw.engine.runtime.offload.around import wrap_calls
+from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.engine.runtime.offload.call_wrapper import wrap_calls
 
 from .stuck_tasks import StuckTasks
 
@@ -37,7 +37,7 @@ def manage_connections() -> None:
         wrap_calls(_closing_old_connections)
     connection_created.connect(_STUCK_TASKS.record_connection)
     connection_created.connect(_close_with_thread)
-    stuck.TASK_INTEGRATIONS.add(_STUCK_TASKS)
+    stuck_tasks.TASK_INTEGRATIONS.add(_STUCK_TASKS)
 
 
 class _ThreadConnections(WeakSet[BaseDatabaseWrapper]):

@@ -14,7 +14,7 @@ from django.apps import apps
 from django.core.management import find_commands
 from django.core.management.base import CommandError
 
-from .migrating import TablesState, table_states
+from .table_migration import TablesState, table_states
 
 APP_LABEL: Final = "streamfw"
 MIGRATION_NAME: Final = "tables"

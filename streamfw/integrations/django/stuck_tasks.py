@@ -1,7 +1,7 @@
 """Cleans up after a stuck task of Django, whose own thread can no longer do so.
 
 It ends the thread's database sessions, and sends Django's signal for a finished task. Implements
-`streamfw.app.stuck.TaskIntegration`.
+`streamfw.app.stuck_tasks.TaskIntegration`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.app.stuck import TASK_HANDLERS
+from streamfw.app.stuck_tasks import TASK_HANDLERS
 from streamfw.broker import Delivery
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases

@@ -13,10 +13,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.private.django import WRITE_LOCKS, in_test_case, under_django_tests
 from streamfw.config.brokers import is_django
-from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.util import handler_process
 
-from .configured import configured_brokers
+from .configured_brokers import configured_brokers
 from .urls import BROKER_ALIASES, alias_of
 
 

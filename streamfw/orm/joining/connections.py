@@ -29,17 +29,17 @@ from streamfw.brokerkit.private.sqlalchemy import (
     has_unread_rows,
 )
 from streamfw.brokerkit.store.conflicts import is_conflict
-from streamfw.contracts.store.own_commits import without_commits
+from streamfw.contracts.store.commit_filter import without_commits
 from streamfw.errors import BrokerRefused
-from streamfw.orm.effects import NAMED_LOCKS, Effect, ParsedStatement, parse_statement
 from streamfw.orm.escapes import warn_once
 from streamfw.orm.sqlalchemy_functions import effect_with_functions, forget_functions, writing_functions
+from streamfw.orm.statement_effects import NAMED_LOCKS, Effect, ParsedStatement, parse_statement
 
 from .filters import record_filters
 from .ledger import GuestTransaction
+from .reservations import ALL_TABLES, Reservation
 from .scope import JoinScope, current_scope
-from .turns import ALL_TABLES, Reservation
-from .unflushed import has_changes
+from .unflushed_changes import has_changes
 
 T = TypeVar("T")
 _ISOLATION_RANKS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}

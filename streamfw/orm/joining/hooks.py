@@ -21,7 +21,7 @@ from streamfw.orm.escapes import warn_in_handler
 from .connections import GuestConnection, HostConnection
 from .scope import JoinScope, current_scope
 from .stale import SessionUse
-from .unflushed import has_changes
+from .unflushed_changes import has_changes
 
 
 @cache

@@ -16,7 +16,7 @@ from sqlalchemy.orm import IdentityMap, Session
 from streamfw.brokerkit.private import sqlalchemy as private
 from streamfw.orm.escapes import warn_once
 
-from .unflushed import UnflushedChanges, end_empty_transaction, has_changes
+from .unflushed_changes import UnflushedChanges, end_empty_transaction, has_changes
 
 _NOT_CLOSED: Final = (
     "a joined session still has objects from a failed attempt, so their changes can be lost or stored twice. Close the "

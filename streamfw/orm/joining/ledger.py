@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from streamfw.contracts.store.watch import Savepoint, StatementWatch
 from streamfw.errors import BrokerRefused
-from streamfw.orm.effects import Effect
+from streamfw.orm.statement_effects import Effect
 from streamfw.util.user_code import user_code_location
 
 _SAVEPOINT_PREFIX: Final = "streamfw_joined_"

@@ -17,7 +17,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.orm.base import SESSION
 from streamfw.orm.sqlalchemy_loan import Maker, SessionLoan, binds_in
-from streamfw.outcome.asking import reason_to_undo, reraise_unless_success
+from streamfw.outcome.call_result import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import current_unit
 from streamfw.vocabulary.middleware import Call

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw.orm.effects import ParsedStatement
 from streamfw.orm.escapes import warn_once
+from streamfw.orm.statement_effects import ParsedStatement
 from streamfw.util.user_code import user_code_location
 
 _REMEDIES: Final = {

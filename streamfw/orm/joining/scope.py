@@ -21,13 +21,13 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, util
 from sqlalchemy.orm import Session
 
-from streamfw.brokerkit.store.host import in_handler_thread
+from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.store.watch import outlived_handler_error
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.orm.sqlalchemy_savepoints import lock_on_sqlite
-from streamfw.outcome.asking import keeps_writes
+from streamfw.outcome.call_result import keeps_writes
 from streamfw.outcome.reading import DELIBERATE
 from streamfw.unit_of_work import CURRENT_UNIT, context_after_commit
 from streamfw.util.contexts import await_in_context
@@ -37,9 +37,9 @@ from .kept_sessions import KeptSessions
 from .ledger import SavepointLedger
 from .listeners import DelayedListeners
 from .named_locks import NamedLocks
+from .reservations import Mutex, Reservation
 from .stale import SessionUse, correct_if_stale, mark_stale, next_tick
-from .turns import Mutex, Reservation
-from .unflushed import UnflushedChanges
+from .unflushed_changes import UnflushedChanges
 
 T = TypeVar("T")
 _BLOCKS_LOOP: Final = (

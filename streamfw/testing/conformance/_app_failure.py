@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from streamfw.broker import Broker, Capabilities, Order
-from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
+from streamfw.brokerkit.own_tables.dead_letters import ROW_HEADER, ROW_ORIGIN_HEADER
 from streamfw.contracts.logs import ONLY_FOR
 from streamfw.errors import TooLarge
 from streamfw.message import (

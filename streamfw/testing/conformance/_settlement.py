@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from streamfw.broker import Broker, Capabilities, Delivery, Settlement
-from streamfw.brokerkit.own_tables.letters import ROW_HEADER, ROW_ORIGIN_HEADER
+from streamfw.brokerkit.own_tables.dead_letters import ROW_HEADER, ROW_ORIGIN_HEADER
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.calls.wrappers import dead_letter_of
 from streamfw.errors import BrokerRefused, SettleError, Unsupported

@@ -8,9 +8,9 @@ import pytest
 
 from streamfw import App
 from streamfw.discarding import discard, purge
-from streamfw.discarding.records import JobRecords
+from streamfw.discarding.job_records import JobRecords
 from streamfw.errors import Unsupported
-from streamfw.jobs.sending import JobSender
+from streamfw.jobs.sender import JobSender
 from streamfw.message import ERROR
 from tests.generated.combinations.ledger import MAIN_GROUP
 from tests.helpers import eventually

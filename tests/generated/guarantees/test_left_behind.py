@@ -13,7 +13,7 @@ import pytest
 
 from streamfw import App, Shared, subscriber
 from streamfw.broker import Subscription
-from streamfw.dashboard import watching
+from streamfw.dashboard import watcher
 from streamfw.observe.depths import Place, read_left_behind
 from streamfw_kafka import Topic
 from streamfw_postgres import Log
@@ -77,9 +77,9 @@ class Shop:
 
 @pytest.fixture
 def shop(cell_name, site, monkeypatch, caplog):
-    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr(watcher, "COOLDOWN_FACTOR", 0)
     monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.05)
-    monkeypatch.setattr("streamfw.app.left_behind.SCAN_DELAYS", [0.2] * 3000)
+    monkeypatch.setattr("streamfw.app.left_behind_search.SCAN_DELAYS", [0.2] * 3000)
     return Shop(cell_name, site, monkeypatch, caplog)
 
 

@@ -3,7 +3,7 @@
 from typing import Annotated, Any
 
 from streamfw import App, DeadLetter, Header, Message, Reject, Router, UnitConnection
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.unit_of_work import after_commit
 from tests.generated.combinations.ledger import Item
 from tests.helpers import eventually

@@ -7,9 +7,8 @@ import pytest
 
 from streamfw import App, Backoff, Message, subscriber
 from streamfw.codec import JsonCodec
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
-from streamfw.engine.runtime.fetching import fetcher, stranded
-from streamfw.engine.runtime.state import refusals
+from streamfw.engine.runtime import blocked_messages, fetcher, start_failure_breaker
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.errors import Blocked, BrokerUnavailable, CodecUnavailable
 from streamfw_rabbit import RabbitQueue
 from tests.helpers import eventually, pumps_of
@@ -43,7 +42,7 @@ def state_of(app):
 @cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
 @pytest.mark.parametrize("pause", [0.05, 600])
 async def test_handlers_that_cannot_publish_are_blocked(make, site, pause, monkeypatch):
-    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(blocked_messages, "BLOCKED_AFTER_SECONDS", 0.1)
     is_full = True
 
     async def ship(order: int) -> None:
@@ -67,10 +66,10 @@ async def test_handlers_that_cannot_publish_are_blocked(make, site, pause, monke
 
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_a_slow_handler_is_healthy_after_an_outage(is_long, monkeypatch):
-    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(blocked_messages, "BLOCKED_AFTER_SECONDS", 0.1)
     if is_long:
-        monkeypatch.setattr(refusals, "PUBLISHES_WITHIN", 0.1)
-        monkeypatch.setattr(refusals, "_REDELIVERY_SECONDS", 0.1)
+        monkeypatch.setattr(blocked_messages, "PUBLISHES_WITHIN", 0.1)
+        monkeypatch.setattr(blocked_messages, "_REDELIVERY_SECONDS", 0.1)
     errors, states = [Blocked("full") for _ in range(8 if is_long else 1)], []
 
     @subscriber("films", backoff=Backoff(first=0.05, max=0.05))
@@ -89,8 +88,8 @@ async def test_a_slow_handler_is_healthy_after_an_outage(is_long, monkeypatch):
 @pytest.mark.slow
 @cells("nats-none", among=["nats-none", "redis-none"])
 async def test_only_a_database_gets_messages_back(site, cell_name, tmp_path, monkeypatch):
-    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
-    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 0.1)
+    monkeypatch.setattr(start_failure_breaker, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(start_failure_breaker, "COOLDOWN_SECONDS", 0.1)
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     form = FORMS[cell_name.partition("-")[0]]
 
@@ -110,7 +109,7 @@ async def test_only_a_database_gets_messages_back(site, cell_name, tmp_path, mon
 
 @pytest.mark.rabbit
 async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
-    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(blocked_messages, "BLOCKED_AFTER_SECONDS", 0.1)
 
     @subscriber(RabbitQueue("parcels", type="classic", max_length=1, overflow="reject-publish"))
     async def pack(order: int) -> None: ...
@@ -139,7 +138,7 @@ async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
 @cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
 @pytest.mark.parametrize("method", ["publish", "publish_many"])
 async def test_only_a_later_publish_to_that_name_restores_health(make, site, method, monkeypatch):
-    monkeypatch.setattr(refusals, "BLOCKED_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(blocked_messages, "BLOCKED_AFTER_SECONDS", 0.1)
     confirms = asyncio.Event()
 
     async def ship(order: int) -> None:
@@ -184,8 +183,8 @@ class LacksOneSchema(JsonCodec):
 @cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_a_message_without_its_codec_keeps_no_others_out(make, site, transactional, monkeypatch, caplog):
-    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
-    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 0.1)
+    monkeypatch.setattr(start_failure_breaker, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(start_failure_breaker, "COOLDOWN_SECONDS", 0.1)
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     handled = []
 
@@ -204,8 +203,8 @@ async def test_a_message_without_its_codec_keeps_no_others_out(make, site, trans
 @cells("sqlite_lease-key postgres_lease-none postgres_lease-key", among=_QUEUES)
 @pytest.mark.parametrize("is_alone", [False, True])
 async def test_a_process_without_transactions_gives_its_messages_back(make, site, cell_name, is_alone, monkeypatch):
-    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0.3)
-    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 1.5)
+    monkeypatch.setattr(start_failure_breaker, "TRIP_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(start_failure_breaker, "COOLDOWN_SECONDS", 1.5)
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.1)
     handled, begin = [], TransactionLayer._new_transaction
 
@@ -244,8 +243,8 @@ async def test_a_process_without_transactions_gives_its_messages_back(make, site
 @pytest.mark.slow
 @cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
 async def test_a_process_without_its_codec_gives_its_messages_back(make, site, monkeypatch):
-    monkeypatch.setattr(stranded, "TRIP_AFTER_SECONDS", 0)
-    monkeypatch.setattr(stranded, "COOLDOWN_SECONDS", 600)
+    monkeypatch.setattr(start_failure_breaker, "TRIP_AFTER_SECONDS", 0)
+    monkeypatch.setattr(start_failure_breaker, "COOLDOWN_SECONDS", 600)
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.05)
     attempts = []
 

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Limit, Retry, subscriber
-from streamfw.app import backlogs, pausing
-from streamfw.dashboard import watching
-from streamfw.dashboard.processes import ThisProcess
+from streamfw.app import backlog_monitor, pausing
+from streamfw.dashboard import watcher
+from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.message import DUE
 from streamfw.util.clock import wall_time
 from tests.dashboard.kit import text_of, visiting
@@ -79,7 +79,7 @@ def kafka(own_kafka):
 
 @pytest.fixture
 def shop(cell_name, site, monkeypatch):
-    monkeypatch.setattr(watching, "COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr(watcher, "COOLDOWN_FACTOR", 0)
     monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
     return Shop(cell_name, site, monkeypatch)
 
@@ -221,8 +221,8 @@ async def test_a_queue_without_a_worker_is_neither_idle_nor_working(shop):
 @cells("sqlite_lease-none", among=[f"{form}-none" for form in _PAUSING])
 async def test_a_paused_group_ends_its_handlers_and_shows_its_backlog(shop, monkeypatch):
     monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
-    monkeypatch.setattr(backlogs, "MIN_INTERVAL_SECONDS", 0.02)
-    monkeypatch.setattr(backlogs, "_COOLDOWN_FACTOR", 0)
+    monkeypatch.setattr(backlog_monitor, "MIN_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(backlog_monitor, "_COOLDOWN_FACTOR", 0)
     begun, go_on = [], asyncio.Event()
 
     async def slow(order):

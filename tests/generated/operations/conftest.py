@@ -9,7 +9,7 @@ pytest.register_assert_rewrite(
     "tests.generated.operations.model", "tests.generated.operations.steps", "tests.generated.operations.views"
 )
 
-from streamfw.app import backlogs  # noqa: E402
+from streamfw.app import backlog_monitor  # noqa: E402
 from tests.generated.guarantees.conftest import redis_server, site  # noqa: E402, F401
 from tests.generated.guarantees.forms import TABLES  # noqa: E402
 
@@ -25,8 +25,8 @@ def kafka(own_kafka):
 @pytest.fixture
 def new_history(cell_name, site, request, monkeypatch):  # noqa: F811
     """Return a function that makes a history. All share the site, and each has its own names."""
-    monkeypatch.setattr(backlogs, "MIN_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr(backlogs, "_COOLDOWN_FACTOR", 2)
+    monkeypatch.setattr(backlog_monitor, "MIN_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(backlog_monitor, "_COOLDOWN_FACTOR", 2)
     monkeypatch.setattr("streamfw.app.pausing.PAUSE_POLL_SECONDS", 0.1)
     monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
     monkeypatch.setattr("streamfw_postgres.consume.depth._INTERVAL_SECONDS", 0.1)

@@ -16,7 +16,7 @@ from .samples import orders
 def test_only_the_programs_that_need_a_changed_rule_are_reported(tmp_path, monkeypatch):
     monkeypatch.setattr("tests.generated.verdicts.compare.TRIES", 2)
     shutil.copytree(ROOT / "streamfw", tmp_path / "streamfw")
-    with (tmp_path / "streamfw/outcome/deciding.py").open("a") as rules:
+    with (tmp_path / "streamfw/outcome/verdicts.py").open("a") as rules:
         rules.write("dead_letter = lambda error: Drop()\n")
     runs = {where: (Program(orders("raise", "KeyError"), attempts=1), where) for where in PLACES}
     runs["unchanged"] = Program(orders("raise", "KeyError")), "memory"

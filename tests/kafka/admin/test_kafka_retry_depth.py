@@ -7,7 +7,7 @@ import time
 import pytest
 
 from streamfw_kafka.admin.retry_depth import RecordTimes, RetryDepth, RetryPartition
-from streamfw_kafka.protocol.finished import finished_word
+from streamfw_kafka.protocol.finished_offsets import finished_word
 
 
 @pytest.mark.parametrize(("is_owned", "waiting", "in_work"), [(False, 998, 0), (True, 990, 8)])

@@ -17,7 +17,7 @@ from streamfw import Retry, subscriber
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Removal
 from streamfw.contracts.logs import ONLY_FOR
-from streamfw.discarding.surroundings import RemovalContext
+from streamfw.discarding.removal_context import RemovalContext
 from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.admin.group_status import SELECTIVE_WORD

@@ -8,7 +8,7 @@ from aiokafka.client import AIOKafkaClient
 
 from streamfw import App, subscriber
 from streamfw_kafka import KafkaBroker, Topic
-from streamfw_kafka.protocol.clients import use_links
+from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.link import Link
 from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import QUICK, all_committed, app_of, fill, filled, numbers

@@ -9,10 +9,10 @@ from aiokafka.protocol.struct import Struct
 
 from streamfw import subscriber
 from streamfw_kafka import Topic
-from streamfw_kafka.protocol.clients import use_links
+from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.committed_offsets import StableOffsetFetchRequest
-from streamfw_kafka.protocol.epochs import first_lost_offsets
 from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
+from streamfw_kafka.protocol.leader_epochs import first_lost_offsets
 from streamfw_kafka.protocol.link import Link
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, filled

@@ -15,11 +15,11 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from streamfw import Backoff, Message, Retry, subscriber
 from streamfw.message import ERROR_TYPE, ORIGIN_ATTEMPT
 from streamfw_kafka import Topic
-from streamfw_kafka.consume import recovery
+from streamfw_kafka.consume import crash_recovery
 from streamfw_kafka.consume.partition import OwnedPartition
 from streamfw_kafka.protocol import attempts as stored
 from streamfw_kafka.protocol.attempts import AttemptNotes, AttemptState
-from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.finished_offsets import finished_in
 from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import (
     all_committed,
@@ -199,8 +199,8 @@ async def test_a_waiting_key_is_passed_or_named(kafka, window):
 
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch, ordered_by):
-    monkeypatch.setattr(recovery, "MAX_CAREFUL_COMMITS", 20)
-    monkeypatch.setattr(recovery, "CAREFUL_COMMITS_PER_PARTITION", 20)
+    monkeypatch.setattr(crash_recovery, "MAX_CAREFUL_COMMITS", 20)
+    monkeypatch.setattr(crash_recovery, "CAREFUL_COMMITS_PER_PARTITION", 20)
     name, seen = await filled(kafka, 3, 1), []
     await fill(kafka, name, numbers(range(3, 2000)), key=b"k")
     async with AIOKafkaConsumer(bootstrap_servers=kafka.bootstrap, group_id=name, enable_auto_commit=False) as dead:

@@ -12,7 +12,7 @@ from aiokafka.errors import OffsetMetadataTooLargeError, PolicyViolationError, R
 from streamfw.broker import Subscription
 from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import BrokerUnavailable, Unavailable
-from streamfw_kafka.consume import pace
+from streamfw_kafka.consume import commit_limits
 from streamfw_kafka.consume.membership import MemberPhase, Membership
 from streamfw_kafka.consume.partition import OwnedPartition, delivery_factory
 from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, LongDelayRewriter, WaitingRetries
@@ -216,8 +216,8 @@ async def test_commits_slow_down_after_a_refusal(refusal, monkeypatch):
                 raise refusal
             await super().commit_once(offsets, seconds, facts)
 
-    monkeypatch.setattr(pace, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(pace, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(commit_limits, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(commit_limits, "asyncio", SimpleNamespace(sleep=sleep))
     owner = Owner(Throttling([record(offset) for offset in range(12)]), "first")
     for offset in range(12):
         owner.read(1)

@@ -10,7 +10,7 @@ import pytest
 from streamfw import subscriber
 from streamfw.brokerkit.watermark import Watermark
 from streamfw_kafka.consume import partition as assignment
-from streamfw_kafka.protocol.finished import finished_in, finished_word
+from streamfw_kafka.protocol.finished_offsets import finished_in, finished_word
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import app_of, committed, filled, member, numbers, source_of
 from tests.services.kafka import Kafka

@@ -5,7 +5,7 @@ from aiokafka import TopicPartition
 
 from streamfw_kafka import Topic
 from streamfw_kafka.admin.groups import seek_group, withdraw
-from streamfw_kafka.consume.recreated import restart_recreated
+from streamfw_kafka.consume.recreated_topics import restart_recreated
 from tests.faults.test_kafka_faults import publishes
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import broker_of, fill, filled, member, numbers, subscription

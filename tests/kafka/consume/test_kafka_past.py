@@ -17,9 +17,9 @@ from streamfw import App, Message, Retry, Shared, subscriber
 from streamfw.contracts.logs import Progress
 from streamfw_kafka import Topic
 from streamfw_kafka.admin.mirrors import read_mirrors
-from streamfw_kafka.protocol import epochs
+from streamfw_kafka.protocol import leader_epochs
 from streamfw_kafka.protocol.attempts import AttemptNotes
-from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.finished_offsets import finished_in
 from streamfw_kafka.protocol.link import Link
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.requests import FetchRequest, Request, RequestStruct
@@ -129,7 +129,7 @@ class Case:
     async def commit_like_java(self):
         _, text = await commit_of(self.kafka, self.log, self.group)
         if text:
-            request = CommitOfJava(self.group, self.log, 5, epochs.LastBatch(text, 5).epoch)
+            request = CommitOfJava(self.group, self.log, 5, leader_epochs.LastBatch(text, 5).epoch)
             async with desk(self.kafka.url) as asked:
                 coordinator = await asked.cluster.find_coordinator(self.group, "committing")
                 await asked.cluster.nodes.send_request(request, "committing", node=coordinator)
@@ -190,7 +190,7 @@ async def test_records_in_the_place_of_lost_ones_are_handled(own_kafka, store, m
         return await send(link, *arguments, **options)
 
     monkeypatch.setattr(Link, "send", send_later)
-    monkeypatch.setattr(epochs, "IDLE_CHECK_SECONDS", 0.5)
+    monkeypatch.setattr(leader_epochs, "IDLE_CHECK_SECONDS", 0.5)
     reachable.set()
     try:
         for case in (*cases, unharmed):

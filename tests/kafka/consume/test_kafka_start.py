@@ -12,7 +12,7 @@ from streamfw import subscriber
 from streamfw.broker import Position
 from streamfw.errors import BrokerRefused
 from streamfw_kafka import Topic
-from streamfw_kafka.consume.joining import GroupJoiner
+from streamfw_kafka.consume.group_joiner import GroupJoiner
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import (

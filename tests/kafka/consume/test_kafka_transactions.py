@@ -17,7 +17,7 @@ from streamfw.errors import BrokerUnavailable, PublishError, TooLarge, Unroutabl
 from streamfw.outcome import ACK, DeadLetter, Retry
 from streamfw.testing import TestApp
 from streamfw_kafka import KafkaBroker, Offset, Topic, Transaction
-from streamfw_kafka.consume.joining import GroupJoiner
+from streamfw_kafka.consume.group_joiner import GroupJoiner
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.transactions import TransactionalProducers, transactional_id_of
 from streamfw_kafka.protocol.group_consumer import GroupConsumer

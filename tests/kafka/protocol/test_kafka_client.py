@@ -19,7 +19,7 @@ from aiokafka.errors import KafkaError, UnknownMemberIdError
 from aiokafka.protocol.struct import Struct
 
 from streamfw_kafka.errors import DRIVER_ERRORS
-from streamfw_kafka.protocol.clients import use_links
+from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NO_PARTITION, GroupConsumer, fresh_assignor
 from streamfw_kafka.protocol.requests import MetadataRequest
 from tests.helpers import eventually

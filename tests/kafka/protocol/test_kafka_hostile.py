@@ -15,7 +15,7 @@ from aiokafka.errors import CorruptRecordException
 from streamfw import subscriber
 from streamfw.message import ORIGIN, ORIGIN_GROUP, TOMBSTONE, Headers, Outgoing
 from streamfw_kafka.connection import KafkaConnection
-from streamfw_kafka.protocol import buffers
+from streamfw_kafka.protocol import fetch_buffers
 from streamfw_kafka.protocol.records import MESSAGE_ID
 from tests.commands.cli_kit import Run, commands_on
 from tests.helpers import eventually
@@ -175,7 +175,7 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
 
 async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 3000)
-    batches = buffers.readable_batches
+    batches = fetch_buffers.readable_batches
     faults = [700, 30, 3, 0]  # records that are read before it
 
     def sometimes(tp: Any, response: Any) -> Iterator[Iterator[Any]]:
@@ -194,7 +194,7 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
     async def handle(number: int) -> None:
         handled.append(number)
 
-    monkeypatch.setattr(buffers, "readable_batches", sometimes)
+    monkeypatch.setattr(fetch_buffers, "readable_batches", sometimes)
     app = app_of(kafka, handle, name=new_name("group"))
     async with app.running():
         await eventually(lambda: len(handled) >= 3000)

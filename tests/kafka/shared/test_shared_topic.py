@@ -17,8 +17,8 @@ from streamfw.features.shared.presence import PresenceReporter
 from streamfw.features.shared.reader import SharedReader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
-from streamfw_kafka.protocol.finished import finished_word
-from streamfw_kafka.shared import chunks, topic_log
+from streamfw_kafka.protocol.finished_offsets import finished_word
+from streamfw_kafka.shared import chunk_cache, topic_log
 from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
 
@@ -90,7 +90,7 @@ async def test_aborted_records_and_markers_are_skipped(site, kafka):
 
 
 async def test_a_parked_key_with_a_small_cache_and_retention(site, monkeypatch):
-    monkeypatch.setattr(chunks, "CACHE_BYTES", 1)
+    monkeypatch.setattr(chunk_cache, "CACHE_BYTES", 1)
     await site.send(range(30_000))
     await site.send([-1], key="quiet")
     async with site.reader() as reader:
@@ -245,12 +245,12 @@ async def test_a_consumer_group_is_continued(site):
 
 
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
-    for module in (chunks, topic_log):
+    for module in (chunk_cache, topic_log):
         monkeypatch.setattr(module, "CACHE", 4 << 20)
     monkeypatch.setattr(topic_log, "SEQUENTIAL_FETCH_BYTES", 1 << 16)
-    chance, decoded, keep = random.Random(1), [], chunks.ChunkCache._add_chunk
+    chance, decoded, keep = random.Random(1), [], chunk_cache.ChunkCache._add_chunk
     monkeypatch.setattr(
-        chunks.ChunkCache, "_add_chunk", lambda self, one: decoded.append(len(one.records)) or keep(self, one)
+        chunk_cache.ChunkCache, "_add_chunk", lambda self, one: decoded.append(len(one.records)) or keep(self, one)
     )
     for _ in range(80):
         await site.connection.publish([outgoing(site.name, b"1", key=str(chance.randrange(2000))) for _ in range(500)])
@@ -260,7 +260,7 @@ async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch
 
 
 async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
-    name, fetch = f"{site.name}-two", chunks.ChunkCache.fetch
+    name, fetch = f"{site.name}-two", chunk_cache.ChunkCache.fetch
     await site.connection.cluster.create_topic(name, 2)
     await site.connection.publish([outgoing(name, b"%d" % n, key=str(n)) for n in range(20)])
 
@@ -272,11 +272,11 @@ async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
     monkeypatch.setattr("streamfw.features.shared.reader.UNREADABLE_RETRY_SECONDS", 0.1)
     async with site.reader(name) as reader:
         reader.log.forget()
-        monkeypatch.setattr(chunks.ChunkCache, "fetch", failing)
+        monkeypatch.setattr(chunk_cache.ChunkCache, "fetch", failing)
         first = await reader.receive(20, LONG)
         await reader.scanner.poll_now()
         assert ({one.partition for one in first}, reader.scanner.survey.problem) == ({0}, "its node is away")
-        monkeypatch.setattr(chunks.ChunkCache, "fetch", fetch)
+        monkeypatch.setattr(chunk_cache.ChunkCache, "fetch", fetch)
         reader.log.forget()
         assert [one.attempt for one in first + await reader.receive(20, LONG, wait=LONG)] == [1] * 20
 

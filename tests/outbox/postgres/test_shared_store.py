@@ -12,7 +12,7 @@ from streamfw.errors import Unavailable
 from streamfw.outbox import delays, outbox, relay
 from streamfw.outbox.outbox import restore_message, row_of
 from streamfw.outbox.ownership import Origin, normalize_aliases
-from streamfw.outbox.sharing import queue_of_target
+from streamfw.outbox.routing import queue_of_target
 from streamfw.util.addresses import same_broker
 from streamfw_postgres import PostgresBroker, Queue
 from tests.helpers import eventually

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from unittest.mock import AsyncMock, Mock
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.candidate import Candidate
+from streamfw.brokerkit.leases.election import Candidate
 from streamfw.contracts.supervisor import Supervisor
 from streamfw_postgres.consume.polling import STANDS_BY, Poller
 from streamfw_postgres.consume.statements import Statements

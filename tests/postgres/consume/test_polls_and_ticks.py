@@ -8,11 +8,11 @@ import pytest
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw_postgres.consume.claim_deadlines import ClaimDeadlines, one_unless_late_sql
 from streamfw_postgres.consume.depth import DepthGauge
-from streamfw_postgres.consume.late_claims import ClaimDeadlines, one_unless_late_sql
 from streamfw_postgres.consume.neighbours import NeighbourCheck
 from streamfw_postgres.consume.polling import STANDS_BY, Poller, PollRequest
-from streamfw_postgres.consume.ticks import QueueScanner
+from streamfw_postgres.consume.queue_scanner import QueueScanner
 from streamfw_postgres.consume.timing import BURST_SECONDS, RELAY_SPACING_SECONDS, QueueTiming, TickFindings
 from tests.postgres.fakes import session, values_of
 from tests.virtual_time import about, block, in_virtual_time, moment, now
@@ -187,7 +187,7 @@ async def test_only_a_busy_relay_without_a_backlog_spaces_its_claims(is_relay):
 
 @in_virtual_time
 async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 0.02)
+    monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 0.02)
     claimer = session(
         look=lambda *other: NOTHING._replace(should_claim=bool(other)), due=lambda: NOTHING, ticked=lambda row: row
     )

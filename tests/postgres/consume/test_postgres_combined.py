@@ -32,7 +32,7 @@ async def on(database, monkeypatch):
     """No poll comes, the traffic counts as dense, and acknowledgements wait for the next claim."""
     for name in ("LINGER", "DENSE", "STUCK"):
         monkeypatch.setattr(batching, name, 3600)
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 3600)
+    monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 3600)
     async with kit(database, poll=60, lease=3600) as made:
         yield made
 

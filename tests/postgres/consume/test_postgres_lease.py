@@ -71,7 +71,7 @@ async def test_a_row_that_commits_late_below_the_hint_is_seen_by_the_next_tick(o
 async def test_in_a_queue_that_is_nearly_empty_a_late_row_is_seen_at_once(
     on: Kit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_postgres.consume.range_starts._LAG_SECONDS", 60.0)  # however slow the machine is
+    monkeypatch.setattr("streamfw_postgres.consume.claim_cursors._LAG_SECONDS", 60.0)  # however slow the machine is
     source = await on.open("q")
     late = await on.sql.fetchval("select nextval(pg_get_serial_sequence('streamfw.message', 'id'))")
     await on.publish("q", b"1")

@@ -16,7 +16,7 @@ from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.consume.shards import ShardMembership
-from streamfw_postgres.schema.members import ALL_SHARDS
+from streamfw_postgres.schema.shards import ALL_SHARDS
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Handing, Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres

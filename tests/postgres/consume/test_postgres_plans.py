@@ -12,18 +12,18 @@ import pytest
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.admin.dead_letters import statements as dead_letter_statements
 from streamfw_postgres.broadcasts import _REMOVE_GROUPS_SQL
+from streamfw_postgres.consume.claim_cursors import ClaimCursors
 from streamfw_postgres.consume.polling import _POLL_SQL
-from streamfw_postgres.consume.range_starts import ClaimCursors
 from streamfw_postgres.consume.statements import ABOVE_ALL_PRIORITIES, Statements
 from streamfw_postgres.consume.transaction import handler_ack_sql
 from streamfw_postgres.inbox.tables import InboxStatements
 from streamfw_postgres.lease import statements as batched
-from streamfw_postgres.publish.changes import CANCEL_SQL, RESCHEDULE_SQL
 from streamfw_postgres.publish.statements import PublishStatements
+from streamfw_postgres.publish.waiting_messages import CANCEL_SQL, RESCHEDULE_SQL
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.schema.members import ALL_SHARDS
+from streamfw_postgres.schema.shards import ALL_SHARDS
 from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS, initialize_session
 from streamfw_postgres.unique.tables import SWEEP_SQL
 from tests.helpers import eventually
@@ -421,7 +421,7 @@ async def test_claims_do_not_wait_for_a_long_look_at_the_queue(
     database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each look seems slow here. So it moves to another connection, and still finds what came back."""
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 1e-9)
+    monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 1e-9)
     async with kit(database, poll=0.05) as on:
         source = await on.open("q", prefetch=10)
         await on.publish("q", b"1")

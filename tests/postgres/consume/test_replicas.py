@@ -22,7 +22,7 @@ SLOW, COMPUTES = -1, -2
 WAITING = (
     "select from pg_locks l join pg_database d on d.oid = l.database where not granted and datname = current_database()"
 )
-CANDIDATE = "streamfw.brokerkit.leases.candidate."
+CANDIDATE = "streamfw.brokerkit.leases.election."
 
 
 class Replica:
@@ -114,9 +114,9 @@ class Service:
 
 @pytest.fixture
 async def service(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.waking.shared_wake_registry", lambda *_: WakeRegistry())
-    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW_TICK_SECONDS", 60)
-    monkeypatch.setattr("streamfw_postgres.waking.LISTENER_CHECK_INTERVAL", 0.2)  # between two looks at the election
+    monkeypatch.setattr("streamfw_postgres.wakeups.shared_wake_registry", lambda *_: WakeRegistry())
+    monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 60)
+    monkeypatch.setattr("streamfw_postgres.wakeups.LISTENER_CHECK_INTERVAL", 0.2)  # between two looks at the election
     monkeypatch.setattr(CANDIDATE + "JOINS_AFTER", 0.1)
     monkeypatch.setattr(CANDIDATE + "CALM", 3600)
     monkeypatch.setattr(CANDIDATE + "COMPUTING", 3600)  # all replicas share the process of the test

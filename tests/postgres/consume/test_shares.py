@@ -11,8 +11,8 @@ import pytest
 from streamfw.brokerkit.leases.rows import OpenRows
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
+from streamfw_postgres.consume.maintenance import SourceMaintenance
 from streamfw_postgres.consume.shards import ShardMembership
-from streamfw_postgres.consume.upkeep import SourceMaintenance
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.postgres.fakes import locked, session
 from tests.virtual_time import about, in_virtual_time, now
@@ -215,7 +215,7 @@ async def test_a_closed_member_tries_to_leave_until_that_has_worked():
 @in_virtual_time
 async def test_a_renewal_waits_a_quarter_of_the_term_for_the_row_of_its_group(monkeypatch):
     role = session(fetch=None)
-    monkeypatch.setattr("streamfw_postgres.consume.upkeep.SharedConnection", Mock(return_value=role))
+    monkeypatch.setattr("streamfw_postgres.consume.maintenance.SharedConnection", Mock(return_value=role))
     upkeep = SourceMaintenance(Mock(timeout=60), Mock(), Mock())
     free = {"free": True, "known": True}
     taken = {"free": False, "known": True}

@@ -36,7 +36,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 @pytest.fixture
 def endless_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the test ends a claim, however slow the machine is."""
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.open_claims.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
 
 
 async def opened(on: Kit, name: str = "q", **options: Any) -> RowLockSource:

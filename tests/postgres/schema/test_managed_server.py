@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.errors import BrokerUnavailable
-from streamfw_postgres import PostgresBroker, Queue, limits, migrate
+from streamfw_postgres import PostgresBroker, Queue, migrate, subscription_checks
 from streamfw_postgres.history.tables import HISTORY
 from streamfw_postgres.offsets import PostgresOffsets
 from streamfw_postgres.schema import migrations
@@ -86,8 +86,8 @@ async def test_sessions_of_other_roles_are_named_and_counted(own_postgres, monke
     async with kit(replace(server, user="plain", password="x")) as on:
 
         async def counts_agree():
-            return await on.sql.fetchval(limits._FREE_CONNECTIONS_SQL) == await other.fetchval(
-                limits._FREE_CONNECTIONS_SQL
+            return await on.sql.fetchval(subscription_checks._FREE_CONNECTIONS_SQL) == await other.fetchval(
+                subscription_checks._FREE_CONNECTIONS_SQL
             )
 
         await eventually(counts_agree)

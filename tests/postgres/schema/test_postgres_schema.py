@@ -16,10 +16,10 @@ from streamfw.outcome import DeadLetter
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.broker import MIGRATION_SERIES
 from streamfw_postgres.connection import PostgresConnection
-from streamfw_postgres.limits import MAX_NAME_BYTES
 from streamfw_postgres.schema import migrations as book
 from streamfw_postgres.schema.migrations import Migration, MigrationSeries, check_version
 from streamfw_postgres.schema.queues import QUEUES
+from streamfw_postgres.subscription_checks import MAX_NAME_BYTES
 from tests.helpers import BEFORE_TIMERS
 from tests.postgres.postgres_kit import ack, fetch, kit, outgoing
 from tests.services.postgres import Postgres

@@ -110,7 +110,7 @@ async def test_leases_are_renewed_together_while_all_other_sessions_are_busy(dat
 
 
 async def test_row_locks_borrow_connections_and_use_leases_beyond_them(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.open_claims.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
     async with kit(database, form="rowlock", pool_size=6) as on:
         sources = [await on.open("q", f"g{n}") for n in range(10)]
         await on.publish("q", b"x")
@@ -126,7 +126,7 @@ async def test_row_locks_borrow_connections_and_use_leases_beyond_them(database,
 
 @pytest.mark.parametrize("settled", [False, True])
 async def test_a_lost_session_is_not_lent_any_more(database, monkeypatch, settled):
-    monkeypatch.setattr("streamfw_postgres.rowlock.held.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.open_claims.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
     async with kit(database, form="rowlock", lease=3600) as on:
         source = await on.open("q")
         await on.publish("q", b"x")

@@ -7,7 +7,7 @@ import pytest
 from streamfw import Backoff, Message, Retry, subscriber
 from streamfw_postgres import Change, Wal, WalMessages
 from streamfw_postgres.schema.migrations import MigrationSeries, apply
-from streamfw_postgres.wal import copying
+from streamfw_postgres.wal import copier
 from streamfw_postgres.wal.table_copies import COPY_MIGRATIONS
 from tests.faults.wal_shapes import LARGE
 from tests.helpers import blocks_a_session, eventually, pumps_of
@@ -59,7 +59,7 @@ async def test_a_copy_that_an_older_release_began(server, sql, columns, after, e
 
 @newest
 async def test_a_column_that_is_added_during_the_copy(server, sql, monkeypatch):
-    monkeypatch.setattr(copying, "_MAX_CHUNK_ROWS", 5)
+    monkeypatch.setattr(copier, "_MAX_CHUNK_ROWS", 5)
 
     async def alter(change):
         if change.key == {"id": 1}:
@@ -85,8 +85,8 @@ async def test_unchanged_large_values_are_read(server, sql, options, change):
 @newest
 @pytest.mark.parametrize("remembered", [100_000, 3])
 async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypatch, remembered):
-    monkeypatch.setattr(copying, "_MAX_RECENT_CHANGES", remembered)
-    monkeypatch.setattr(copying, "_EMIT_MARKER", f"{copying._EMIT_MARKER} from pg_advisory_xact_lock(1)")
+    monkeypatch.setattr(copier, "_MAX_RECENT_CHANGES", remembered)
+    monkeypatch.setattr(copier, "_EMIT_MARKER", f"{copier._EMIT_MARKER} from pg_advisory_xact_lock(1)")
     await sql.execute(f"{TEXTS}; select pg_advisory_lock(1)")
     follower = Follower(server, "t", snapshot=True)
     async with follower.running():
@@ -100,7 +100,7 @@ async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypat
 
 async def test_standbys_and_a_crash(own_postgres, caplog, monkeypatch):
     """A copy does not overwrite a commit that waits for its standby, and a crash does not repeat the copy."""
-    monkeypatch.setattr(copying, "_POLLS_UNTIL_WARNING", 1)
+    monkeypatch.setattr(copier, "_POLLS_UNTIL_WARNING", 1)
     server = own_postgres.facts
     sql = await server.connect()
     await sql.execute(f"create table orders (id int primary key, item text); {TEN}")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import math
 
-from streamfw_postgres.wal.history import TimelineHistory
 from streamfw_postgres.wal.positions import ReaderPositions
+from streamfw_postgres.wal.timelines import TimelineHistory
 
 
 def _given(positions: ReaderPositions, count: int) -> list[int]:

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, DeadLetter, Drop, Message, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import MarkScope
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.memory import MemoryBroker
 from streamfw.message import LEFT_OUT
 from streamfw_postgres import PostgresBroker, Wal, WalMessages

@@ -14,7 +14,7 @@ from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.integrations.sync import SyncApp
 from streamfw.outbox import Outbox
-from streamfw.util.waiting import run_in_this_thread
+from streamfw.util.sync_bridge import run_in_this_thread
 from streamfw_postgres import PostgresBroker, Wal
 from streamfw_postgres.capture import capture, create_missing
 from streamfw_postgres.publish import emit_slots

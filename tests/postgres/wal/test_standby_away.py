@@ -11,7 +11,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.errors import Unroutable
-from streamfw.util.waiting import run_in_this_thread
+from streamfw.util.sync_bridge import run_in_this_thread
 from streamfw_postgres import SlotWatch, Wal
 from streamfw_postgres.wal import catch_up
 from tests.helpers import eventually

@@ -10,7 +10,7 @@ import pytest
 
 from streamfw import App, Message, subscriber
 from streamfw_postgres import Change, PostgresBroker, Wal
-from streamfw_postgres.wal import copying, distribution, pgoutput, reader, readers, routes, setup
+from streamfw_postgres.wal import copier, distribution, pgoutput, reader, readers, routes, setup
 from tests.helpers import eventually
 from tests.services.postgres import NEWEST, Databases, own
 
@@ -32,7 +32,7 @@ def counted(monkeypatch, owner, name):
 
 @newest
 async def test_a_chunk_of_large_rows_is_bounded(server, sql, monkeypatch):
-    monkeypatch.setattr(copying, "_MAX_CHUNK_BYTES", 100_000)
+    monkeypatch.setattr(copier, "_MAX_CHUNK_BYTES", 100_000)
     chunks = counted(monkeypatch, distribution.Distribution, "put_copies")
     await sql.execute("insert into orders select g, repeat('x', g / 50 % 2 * 30000) from generate_series(1, 140) g")
     await sql.execute("update orders set item = repeat('x', 110000) where id = 1")

@@ -6,7 +6,7 @@ import pytest
 
 from streamfw.brokerkit import hosts
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.topology import upkeep
+from streamfw_rabbit.topology import route_monitor
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import member, outgoing, send
 from tests.services.proxy import Proxy
@@ -26,7 +26,7 @@ def broker_of(rabbit, first, **options):
 @pytest.mark.parametrize("since", ["the start", "later"])
 async def test_further_connections_begin_with_the_host_that_answers(rabbit, first, other, monkeypatch, since):
     """The upkeep connects for each repair, and waits for one `connect_timeout`."""
-    monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.5)
+    monkeypatch.setattr(route_monitor, "ROUND_SECONDS", 0.5)
     broker = broker_of(rabbit, first, connect_timeout=3)
     if since == "the start":
         first.hang()

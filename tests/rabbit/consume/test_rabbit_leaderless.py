@@ -10,7 +10,7 @@ import pytest
 
 from streamfw import App, Message, Retry, subscriber
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.consume import retry_later
+from streamfw_rabbit.consume import retry_publisher
 from tests.helpers import eventually, worked_off
 from tests.services._rabbit_control import term
 
@@ -27,7 +27,7 @@ BREAK = """
 
 @pytest.mark.parametrize("found_by", ["a retry", pytest.param("the keeper", marks=pytest.mark.long)])
 async def test_retries_wait_in_the_process_until_the_queue_is_deleted(rabbit, caplog, monkeypatch, found_by):
-    monkeypatch.setattr(retry_later, "_COOLDOWN_SECONDS", 0.5, raising=False)
+    monkeypatch.setattr(retry_publisher, "_COOLDOWN_SECONDS", 0.5, raising=False)
     came_from_server = {}
     numbers = count()
     pauses = {}

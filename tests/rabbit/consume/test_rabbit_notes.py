@@ -17,10 +17,10 @@ from streamfw.message import ERROR, ERROR_TYPE
 from streamfw.outcome import ACK
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume.congestion import PrefetchTuner
+from streamfw_rabbit.consume.attempt_log import AttemptLog, AttemptRecord
 from streamfw_rabbit.consume.consumer import PrefetchWindow
 from streamfw_rabbit.consume.delivery import return_count
-from streamfw_rabbit.consume.notebook import AttemptLog, AttemptRecord
+from streamfw_rabbit.consume.prefetch_tuner import PrefetchTuner
 from streamfw_rabbit.consume.recovery import record_name_of
 from streamfw_rabbit.topology.declarations import queue_ladder
 from tests.helpers import eventually, pumps_of

@@ -20,7 +20,7 @@ from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import ATTEMPT_HEADER, REMAINING_DELAY_HEADER, ROUTE_HEADER, times_returned
 from streamfw_rabbit.connection import RabbitConnection
-from streamfw_rabbit.consume import retry_later
+from streamfw_rabbit.consume import retry_publisher
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.topology import retry_queues as retry
@@ -88,7 +88,7 @@ async def test_a_copy_is_stored_before_the_original_ends(
         failures.append(tries)
         return 0.0 if tries < 12 else 1.0
 
-    monkeypatch.setattr(retry_later, "backoff", short_pause)
+    monkeypatch.setattr(retry_publisher, "backoff", short_pause)
     async with member(connection, name) as taker:
         await send(connection, outgoing(name, b"x"))
         taken = await taker.take(1)
@@ -301,7 +301,7 @@ async def test_the_state_keeps_a_retry_whose_copy_is_still_on_its_way(rabbit, mo
     name = new_name()
     sending = asyncio.Event()
     counts = []
-    send_copy = retry_later.RetryPublisher._publish_copy
+    send_copy = retry_publisher.RetryPublisher._publish_copy
     count_delayed = RabbitConnection.count_delayed
 
     async def send_after_a_count(*arguments, **options):
@@ -313,9 +313,9 @@ async def test_the_state_keeps_a_retry_whose_copy_is_still_on_its_way(rabbit, mo
         counts.append(await count_delayed(*arguments))
         return counts[-1]
 
-    monkeypatch.setattr(retry_later.RetryPublisher, "_publish_copy", send_after_a_count)
+    monkeypatch.setattr(retry_publisher.RetryPublisher, "_publish_copy", send_after_a_count)
     monkeypatch.setattr(RabbitConnection, "count_delayed", count)
-    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.app.backlog_monitor.MIN_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr("streamfw.util.pace.MAX_COOLDOWN_SECONDS", 0.01)
 
     @subscriber(name)

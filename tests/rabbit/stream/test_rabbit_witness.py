@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from streamfw.brokerkit.watermark import Watermark
 from streamfw_rabbit.stream.identity import IdentityTracker, SeenMessage, StreamIdentity
-from streamfw_rabbit.stream.resuming import ResumePoint
+from streamfw_rabbit.stream.resume_point import ResumePoint
 
 
 def seen(offset: int) -> SeenMessage:

@@ -11,7 +11,7 @@ from tests.helpers import PATIENCE
 
 PROGRAM = """
 from streamfw import App
-from streamfw.app.stuck import StuckWatch
+from streamfw.app.stuck_tasks import StuckWatch
 
 StuckWatch(App().build(), supervised=True)._end_at_last()
 """

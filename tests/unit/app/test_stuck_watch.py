@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from streamfw.app.stuck import StuckTaskMonitor
+from streamfw.app.stuck_tasks import StuckTaskMonitor
 
 
 def test_a_thread_is_left_only_when_its_worker_has_noticed_the_end_of_the_drain():

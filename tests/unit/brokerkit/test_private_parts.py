@@ -97,7 +97,7 @@ def test_no_private_name_is_used_without_being_listed():
     unlisted = {
         f"{name}: {used}"
         for name, tree in trees.items()
-        if name != "streamfw_mysql.older_asyncmy"  # past releases do not change
+        if name != "streamfw_mysql.asyncmy_compat"  # past releases do not change
         for used in private_names(tree)
         if used.startswith("_") and not used.endswith("__")
         if used not in allowed[name.partition(".")[0]] and used not in allowed["streamfw"]

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.sql import discarding
-from streamfw.discarding.surroundings import RemovalContext
+from streamfw.brokerkit.sql import removal
+from streamfw.discarding.removal_context import RemovalContext
 from tests.unit.kept_broker import runner
 
 APP = """
@@ -69,7 +69,7 @@ def shop(tmp_path, monkeypatch):
 
 
 def test_purge_asks_and_takes_one_group_in_portions(shop, monkeypatch):
-    monkeypatch.setattr(discarding, "PORTION", 2)
+    monkeypatch.setattr(removal, "PORTION", 2)
     shop = shop("shop", "audit")
     ids = [shop.publish(delay=delay) for delay in (0, 0, 0, 0, 600)]
     assert "choose one with --group" in shop.run("purge", "orders", *shop.app)[2]

@@ -19,7 +19,7 @@ from streamfw.observe.diagnosis import WITHHELD_REASON, Diagnosis, diagnose_grou
 from streamfw.observe.findings import finding_of
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.ownership import Origin, digest
-from streamfw.outbox.sharing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target
+from streamfw.outbox.routing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target
 from tests.unit.kept_broker import KeptBroker, Run, kept_url, put, runner
 
 _numbers = itertools.count()

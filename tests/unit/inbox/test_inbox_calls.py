@@ -13,13 +13,13 @@ from streamfw.component import Component, ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import after_verdict, with_steps_after_verdict
-from streamfw.inbox.identity import MarkScope
 from streamfw.inbox.inbox import inbox_warnings
 from streamfw.inbox.locks import IdLock
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.memory import MemoryBroker
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, DeadLetter, Retry
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from streamfw_kafka import Topic
 from streamfw_rabbit import RabbitQueue

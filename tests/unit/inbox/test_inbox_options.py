@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, Batch, Router, subscriber
 from streamfw.inbox import Inbox
-from streamfw.inbox.identity import MarkScope
+from streamfw.inbox.mark_ids import MarkScope
 from streamfw.message import Message
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic

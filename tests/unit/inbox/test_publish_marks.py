@@ -11,9 +11,9 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.inbox.publishes import PublishMarks, once_per_publish, send_of
+from streamfw.inbox.publish_marks import PublishMarks, once_per_publish, send_of
 from streamfw.message import STAMP_HEADER, Message
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from tests.virtual_time import in_virtual_time
 

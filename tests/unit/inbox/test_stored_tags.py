@@ -7,8 +7,8 @@ import pytest
 
 from streamfw.broker import Subscription
 from streamfw.inbox.identifier import FirstNames
-from streamfw.inbox.identity import MarkScope
-from streamfw.inbox.names import name_finder
+from streamfw.inbox.mark_ids import MarkScope
+from streamfw.inbox.message_names import name_finder
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
 from streamfw_kafka import Topic

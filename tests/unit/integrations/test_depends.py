@@ -339,7 +339,7 @@ def test_without_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     @subscriber("orders")
     def ship(order: int, zero: int = Depends(lambda: 0)) -> None: ...
 
-    monkeypatch.delitem(sys.modules, "streamfw.engine.assembly.parameters.provided", raising=False)
+    monkeypatch.delitem(sys.modules, "streamfw.engine.assembly.parameters.provider_calls", raising=False)
     monkeypatch.setitem(sys.modules, "fast_depends", None)
     with pytest.raises(ExceptionGroup, match=r"pip install 'streamfw\[depends\]'"):
         App(ship).build()

@@ -13,7 +13,7 @@ import pytest
 
 from streamfw import App, DeadLetter, Retry, subscriber
 from streamfw.contracts.administration import Administration
-from streamfw.errors.in_full import MAX_TRACEBACK_BYTES
+from streamfw.errors.job_tracebacks import MAX_TRACEBACK_BYTES
 from streamfw.jobs import Jobs, history
 from streamfw.jobs.history import Run, Wrapped, current_details
 from tests.helpers import eventually

@@ -3,7 +3,7 @@
 import msgspec
 
 from streamfw.contracts.store.jobs import Record
-from streamfw.jobs.kinds import JobRecord, Report, SetRecord
+from streamfw.jobs.records import JobRecord, Report, SetRecord
 
 
 class Versioned(Record):

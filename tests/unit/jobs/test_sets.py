@@ -112,7 +112,7 @@ async def test_a_final_message_without_records_holds_its_set_for_a_limited_time(
         await tb.advance(10)
         assert ["keeps no records" in text for text in caplog.messages] == [True]
         assert (await jobs.get(ids[0])).state == "waiting"
-        monkeypatch.setattr("streamfw.jobs.holding.OPEN_JOB_EXTRA_KEEP", 0.0)
+        monkeypatch.setattr("streamfw.jobs.set_retention.OPEN_JOB_EXTRA_KEEP", 0.0)
         for _ in ("released", "removed"):
             await tb.advance(10)
         assert await jobs.get(ids[0]) is None

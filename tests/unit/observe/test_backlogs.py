@@ -16,8 +16,8 @@ from tests.helpers import eventually, pumps_of
 
 
 async def test_the_backlog_is_measured_once_for_many_readings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 3600.0)
-    monkeypatch.setattr("streamfw.app.left_behind.SCAN_DELAYS", ())
+    monkeypatch.setattr("streamfw.app.backlog_monitor.MIN_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("streamfw.app.left_behind_search.SCAN_DELAYS", ())
     begun, go_on, calls = asyncio.Event(), asyncio.Event(), []
 
     @subscriber("orders", prefetch=1)
@@ -63,8 +63,8 @@ async def test_a_slow_measurement_rests_ten_minutes(error: Exception | None, mon
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    monkeypatch.setattr("streamfw.app.backlogs.time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr("streamfw.app.backlogs.asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": rest}))
+    monkeypatch.setattr("streamfw.app.backlog_monitor.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("streamfw.app.backlog_monitor.asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": rest}))
     async with App(ship, broker="memory://").running() as app:
         monkeypatch.setattr(Administration.of(app.connection()), "queues", slow)
         app.metrics()
@@ -76,7 +76,7 @@ async def test_an_app_without_other_groups_counts_no_queue_at_its_start(monkeypa
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    monkeypatch.setattr("streamfw.app.left_behind.SCAN_DELAYS", (0, 0, 0))
+    monkeypatch.setattr("streamfw.app.left_behind_search.SCAN_DELAYS", (0, 0, 0))
     async with App(ship, name="shop", broker="memory://").running() as app:
         administration = Administration.of(app.connection())
         with mock.patch.object(administration, "queues", wraps=administration.queues) as queues:
@@ -90,8 +90,8 @@ async def test_the_search_for_other_groups_logs_only_unexpected_errors(monkeypat
     async def ship(order: int) -> None: ...
 
     read = mock.AsyncMock(side_effect=error)
-    monkeypatch.setattr("streamfw.app.left_behind.SCAN_DELAYS", (0, 0))
-    monkeypatch.setattr("streamfw.app.left_behind.read_left_behind", read)
+    monkeypatch.setattr("streamfw.app.left_behind_search.SCAN_DELAYS", (0, 0))
+    monkeypatch.setattr("streamfw.app.left_behind_search.read_left_behind", read)
     async with App(ship, name="shop", broker="memory://").running() as app:
         await eventually(lambda: read.await_count == 2)
         assert app.health().ok
@@ -120,7 +120,7 @@ async def test_a_retry_that_one_list_has_missed_is_known_again(tmp_path, monkeyp
     async def ship(order: int) -> None:
         raise KeyError("tea")
 
-    monkeypatch.setattr("streamfw.app.backlogs.MIN_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.app.backlog_monitor.MIN_INTERVAL_SECONDS", 0.01)
     async with App(ship, broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
         await app.publish("orders", 1)
         retries, stored = pumps_of(app)[0].known_retries, app.connection().retries

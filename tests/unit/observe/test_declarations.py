@@ -251,7 +251,7 @@ SPELLERS = (
     *("contracts/store/sql.py", "testing/"),
     # Advice on what to install, import or write.
     *("config/brokers.py", "cli/commands.py"),
-    *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/sources.py"),
+    *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
     "deprecated/",
 )
 

@@ -20,8 +20,8 @@ import pytest
 
 from streamfw import App, Backoff, Batch, DeadLetter, Drop, Message, Retry, subscriber
 from streamfw.broker import Delivery, Subscription
-from streamfw.contracts.slot import WorkerState
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
+from streamfw.contracts.worker_state import WorkerState
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.offload.child import Setup
 from streamfw.errors import LeaseLost, Rejected
 from streamfw.observe import JsonFormatter, TextFormatter, configure_logging

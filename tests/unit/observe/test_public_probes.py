@@ -15,7 +15,7 @@ async def body_of(web, url):
 
 
 async def test_a_crowded_subscriber_shows_only_its_state(monkeypatch):
-    monkeypatch.setattr("streamfw.engine.runtime.health.diagnosis.FULL_AFTER_SECONDS", 0)
+    monkeypatch.setattr("streamfw.engine.runtime.pump_diagnosis.FULL_AFTER_SECONDS", 0)
 
     @subscriber("orders", ordered_by="key", held=5, attempts=None, backoff=Backoff(first=50, jitter=False))
     async def ship(item: str) -> None:

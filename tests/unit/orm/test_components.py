@@ -8,7 +8,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.orm.base import is_connection_closed

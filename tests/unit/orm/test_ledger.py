@@ -6,8 +6,8 @@ import pytest
 
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerRefused
-from streamfw.orm.effects import Effect
 from streamfw.orm.joining.ledger import GuestTransaction, SavepointLedger
+from streamfw.orm.statement_effects import Effect
 
 MIXED = "would also undo"
 OPEN = "still open"

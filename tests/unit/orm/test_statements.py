@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from streamfw.orm.effects import NAMED_LOCKS, Effect, parse_statement
 from streamfw.orm.sqlalchemy_functions import effect_with_functions, forget_functions
+from streamfw.orm.statement_effects import NAMED_LOCKS, Effect, parse_statement
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from streamfw.errors.publishes import with_cause
 from streamfw.message import Message, Outgoing
 from streamfw.outbox.outbox import row_of
 from streamfw.outbox.ownership import Origin
-from streamfw.outbox.sharing import queue_of_target
+from streamfw.outbox.routing import queue_of_target
 from tests.unit.inbox.rig import spied
 from tests.virtual_time import now
 

@@ -11,11 +11,11 @@ from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory import MemoryBroker
 from streamfw.outbox import Tracked
-from streamfw.outbox.fates import SEND_HERE, MoveStep
 from streamfw.outbox.outbox import Outbox, row_of
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.relay import Relay
-from streamfw.outbox.sharing import RowRouter, queue_of_target
+from streamfw.outbox.relay_results import SEND_HERE, MoveStep
+from streamfw.outbox.routing import RowRouter, queue_of_target
 from tests.helpers import eventually
 
 A = KnownRelay("a", "kafka://1", since=1.0)

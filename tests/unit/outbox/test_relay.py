@@ -12,10 +12,10 @@ from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, Un
 from streamfw.memory import MemoryBroker
 from streamfw.message import DUE
 from streamfw.outbox import Outbox
+from streamfw.outbox.failover import RelayFailover, SubscriberControl
 from streamfw.outbox.leftovers import LeftoverMonitor
-from streamfw.outbox.reach import RelayFailover, SubscriberControl
 from streamfw.outbox.relay import Relay
-from streamfw.outbox.sharing import RowRouter
+from streamfw.outbox.routing import RowRouter
 from tests.unit.inbox.rig import message, using
 from tests.virtual_time import in_virtual_time
 

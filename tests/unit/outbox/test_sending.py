@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw.outbox.delays import DelayAdjuster
+from streamfw.outbox.full_queue_throttle import FullQueueThrottle
 from streamfw.outbox.outbox import restore_message
-from streamfw.outbox.probes import FullQueueThrottle
 from streamfw.outbox.refusals import RefusalTracker
 from tests.virtual_time import in_virtual_time, now
 

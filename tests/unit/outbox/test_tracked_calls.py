@@ -20,7 +20,7 @@ from streamfw.message import SEND_HEADER, STAMP_HEADER, Unique
 from streamfw.outbox import Tracked
 from streamfw.outbox.outbox import row_of
 from streamfw.outcome import ACK, DeadLetter, Retry
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from tests.unit.inbox.rig import deferral, given, new_marks, sent, spied, using
 from tests.virtual_time import elapsed, in_virtual_time, now
@@ -161,7 +161,7 @@ async def test_messages_beyond_the_limit_of_memory_wait_until_they_are_due(limit
 @in_virtual_time
 async def test_the_work_of_a_drain_is_sent_and_removed(monkeypatch):
     monkeypatch.setattr("streamfw.outbox.tracked._SEND_BATCH_SIZE", 1)
-    monkeypatch.setattr("streamfw.outbox.acknowledging._REMOVAL_BATCH_SIZE", 1)
+    monkeypatch.setattr("streamfw.outbox.acknowledger._REMOVAL_BATCH_SIZE", 1)
     async with Process().running() as process:
         await process.publish("ak1 ak2")
     await process.publish("ak3")
@@ -416,7 +416,7 @@ async def test_a_stop_does_not_wait_for_a_broker_that_is_away():
 
 @in_virtual_time
 async def test_beyond_the_limit_of_removals_a_message_is_ended_by_its_copy(monkeypatch):
-    monkeypatch.setattr("streamfw.outbox.acknowledging._MAX_PENDING_REMOVALS", 1)
+    monkeypatch.setattr("streamfw.outbox.acknowledger._MAX_PENDING_REMOVALS", 1)
     async with Process().running() as process:
         await process.deliver("a")
         await process.deliver("b")

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias, get_args, get_origin
 
 from streamfw.codec import Codec, KeyedDecoder
+from streamfw.engine.assembly.parameters.message_hints import is_message_list, mentions_message
 from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader, may_be_none
-from streamfw.engine.assembly.parameters.whole_messages import is_message_list, mentions_message
 from streamfw.message import Message, Tombstone
 
 SourceDecoderLookup: TypeAlias = Callable[[Any], Callable[[Any], Any] | None]

@@ -23,7 +23,7 @@ from streamfw.util.functions import RunLocation, function_of
 from streamfw.util.signatures import hints_of, undefined_name_in
 
 from .body_decoding import SourceDecoderLookup, choose_body_decoding
-from .call_source import generate_call
+from .call_generator import generate_call
 
 __all__ = ["compile_call", "return_types"]
 

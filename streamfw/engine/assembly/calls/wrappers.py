@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from streamfw.broker import Connection, Delivery, Subscription
-from streamfw.contracts.slot import CURRENT_WORKER
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.publishing.publisher import Publisher
-from streamfw.engine.publishing.transmitting import send
+from streamfw.engine.publishing.transmitter import send
 from streamfw.errors import Rejected, TooLarge
 from streamfw.message import LEFT_OUT, ON_DEAD_LETTER, ORIGIN_TIME, Outgoing, dead_letter_headers, lightened
 from streamfw.outcome import DeadLetter

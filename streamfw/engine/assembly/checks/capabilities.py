@@ -10,7 +10,7 @@ from typing import Final
 
 from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.own_tables.options import QueueTable, needs_column
-from streamfw.brokerkit.store.naming import SET_STORE_HINT
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.outcome import Retry

@@ -18,9 +18,9 @@ from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
-from streamfw.util.advice import TIME_ZONE_REMEDIES, attempts_remedy, seconds_remedy, text_remedy
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
+from streamfw.util.remedies import TIME_ZONE_REMEDIES, attempts_remedy, seconds_remedy, text_remedy
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
 

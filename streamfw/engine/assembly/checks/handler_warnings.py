@@ -15,7 +15,7 @@ from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.errors import DecodeError, MessageError
 from streamfw.outcome import Ack, DeadLetter, Drop, Reject
-from streamfw.outcome.deciding import is_catch_all
+from streamfw.outcome.verdicts import is_catch_all
 from streamfw.util.functions import is_async, location_of, name_of
 from streamfw.vocabulary.declaration import Declaration
 

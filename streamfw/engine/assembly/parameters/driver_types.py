@@ -12,7 +12,7 @@ from streamfw.codec.type_hints import split_markers
 from streamfw.config.brokers import schemes
 from streamfw.util.functions import RunLocation
 
-from .unit_types import class_of
+from .transaction_hints import class_of
 
 _DRIVER_SCHEMES: Final = {
     **dict.fromkeys(("asyncpg", "psycopg", "psycopg2", "psycopg_pool", "aiopg"), "postgres"),

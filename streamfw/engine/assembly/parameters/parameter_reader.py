@@ -48,9 +48,9 @@ from .driver_types import driver_mistake
 from .faststream_markers import faststream_mistake
 from .header_values import header_getter, with_constraints
 from .injection import Injected
+from .message_hints import element_of, is_message_hint, is_message_list
 from .providers import dependency_in
-from .unit_types import class_of, session_base, session_in
-from .whole_messages import element_of, is_message_hint, is_message_list
+from .transaction_hints import class_of, session_base, session_in
 
 BODY_VARIABLE: Final = "_body"
 """The variable of the generated call that has the decoded body."""

@@ -16,16 +16,16 @@ from functools import partial
 from inspect import Parameter
 from typing import Annotated, Any, NamedTuple
 
-from streamfw.brokerkit.private.others import FAST_DEPENDS
+from streamfw.brokerkit.private.other_libraries import FAST_DEPENDS
 from streamfw.codec.type_hints import split_markers, without_none
 from streamfw.errors import ArgumentError
 from streamfw.vocabulary.parameters import Header
 
 from .faststream_markers import context_name_of, faststream_mistake
+from .message_hints import element_of, is_batch_hint, is_message_list, mentions_message
 from .parameter_reader import ALL_MESSAGES_ADVICE, BODY_VARIABLE, ParameterReader
 from .providers import DefaultFactory, Provider, dependency_in, marker_in
-from .unit_types import class_of, session_base
-from .whole_messages import element_of, is_batch_hint, is_message_list, mentions_message
+from .transaction_hints import class_of, session_base
 
 _HTTP_MODULES = ("starlette.", "fastapi.")
 _QUERY_TYPES = (str, int, float, bool)  # The types that FastAPI reads from a query string, and not from the body.
@@ -77,7 +77,7 @@ def read_providers(reader: ParameterReader, dependencies: object) -> CompiledPro
     if FAST_DEPENDS.problem:
         return _refuse_providers(reader, FAST_DEPENDS.problem)
     try:
-        from .provided import with_providers
+        from .provider_calls import with_providers
     except ImportError as error:
         return _refuse_providers(reader, f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
     providers = _direct_providers(reader, dependencies)

@@ -12,9 +12,9 @@ from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
-from streamfw.util.advice import url_remedy
 from streamfw.util.conversions import url_text
 from streamfw.util.django_setup import has_django_application
+from streamfw.util.remedies import url_remedy
 
 __all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "with_first_use_warning"]
 

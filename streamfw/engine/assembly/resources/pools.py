@@ -12,7 +12,7 @@ from streamfw.engine.assembly.compiled import Compiled
 from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.declaration import Declaration
 
-from .store_use import StoreSetup
+from .store import StoreSetup
 
 
 def _has_pool(broker: Broker) -> bool:

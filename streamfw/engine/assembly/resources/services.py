@@ -12,24 +12,24 @@ import msgspec
 
 from streamfw.broker import Broker, Connection
 from streamfw.codec import JsonCodec
-from streamfw.engine.assembly.built import AppDeclaration
+from streamfw.engine.assembly.built_app import AppDeclaration
 from streamfw.engine.assembly.checks.declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
 from streamfw.engine.assembly.enum_names import with_plain_names
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.selection import SubscriberSelection
-from streamfw.engine.assembly.tables.table_homes import TableLocations
+from streamfw.engine.assembly.tables.table_locations import TableLocations
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.observe.tracing import BrokerFacts
-from streamfw.util.advice import text_remedy
+from streamfw.util.remedies import text_remedy
 from streamfw.vocabulary.declaration import Declaration
 
 from .brokers import make_brokers, memory_warning, system_of, with_first_use_warning
 from .components import components_among, misplaced_components, publish_layers
-from .job_use import JobSetup
-from .outbox_use import OutboxSetup
+from .jobs import JobSetup
+from .outbox import OutboxSetup
 from .pools import PoolLender
-from .store_use import StoreSetup, store_mistakes
+from .store import StoreSetup, store_mistakes
 from .transactions import TransactionSetup
 
 

@@ -17,13 +17,13 @@ from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_trans
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.assembly.compiled import Compiled
-from streamfw.engine.assembly.parameters.unit_types import needs_transaction, session_base, sessions_of
+from streamfw.engine.assembly.parameters.transaction_hints import needs_transaction, session_base, sessions_of
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
-from streamfw.engine.runtime.state.plan import CommitSharing
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
+from streamfw.engine.runtime.pump_plan import CommitSharing
 from streamfw.errors import NeedsTestApp
 from streamfw.inbox.inbox import transactional_inboxes
-from streamfw.inbox.publishes import once_per_publish
+from streamfw.inbox.publish_marks import once_per_publish
 from streamfw.orm.base import SESSION, Orm, with_orm_transaction
 from streamfw.outcome import ACK, SETTLED
 from streamfw.util.functions import run_location_of

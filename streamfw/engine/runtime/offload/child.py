@@ -33,9 +33,9 @@ import msgspec
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
-from streamfw.errors.task_methods import explain_task_method
+from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.unawaited import refuse_coroutines
-from streamfw.observe.handler_records import label_records
+from streamfw.observe.handler_logs import label_records
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.outcome import Outcome
 from streamfw.util import handler_process
@@ -43,7 +43,7 @@ from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks
 from streamfw.util.signatures import hints_of
 
-from .around import around_call
+from .call_wrapper import around_call
 from .target import Target
 
 __all__ = ["HEADER_BYTES", "Setup", "main", "make_frame", "pickle_error", "pickle_result"]

@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
-from streamfw.contracts.slot import WorkerState
 from streamfw.contracts.supervisor import Supervisor
+from streamfw.contracts.worker_state import WorkerState
 
 from .target import Target
 from .thread_call import ThreadCall

@@ -37,9 +37,9 @@ from types import TracebackType
 from typing import Any, cast
 
 from streamfw.brokerkit.backoff import backoff
-from streamfw.contracts.slot import CURRENT_WORKER
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.engine.runtime.calling.second_look import check_lease
+from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.engine.runtime.lease_check import check_lease
 from streamfw.errors import BuildError, WorkerDied
 from streamfw.outcome import NotYet
 from streamfw.util.cancellation import wait_despite_cancellation

@@ -28,7 +28,7 @@ from itertools import compress
 from types import FrameType
 from typing import Final
 
-from streamfw.contracts.slot import WorkerState
+from streamfw.contracts.worker_state import WorkerState
 
 # Code in these packages has state that other tasks share, so it is never interrupted. A thread in asgiref waits for
 # another thread, which would go on beside the next attempt.

@@ -22,8 +22,8 @@ from typing import Any
 
 from anyio import CancelScope
 
-from streamfw.brokerkit.store.host import SYNC_TEST_THREAD
-from streamfw.contracts.slot import (
+from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
+from streamfw.contracts.worker_state import (
     CANCELLED_BY_DRAIN,
     CANCELLED_BY_HANDOVER,
     CANCELLED_BY_JOB,
@@ -31,8 +31,8 @@ from streamfw.contracts.slot import (
     WorkerState,
 )
 
-from .around import CallWrapper, around_call, wrap_calls
-from .kept_threads import ReusedThread, ReusedThreads
+from .call_wrapper import CallWrapper, around_call, wrap_calls
+from .reused_threads import ReusedThread, ReusedThreads
 from .task_calls import TASK_CALLS
 from .thread_call import ThreadCall
 

@@ -20,9 +20,9 @@ from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import JobStore
 from streamfw.jobs.actions import can_cancel, can_retry, cancel_jobs, read_jobs, requeue_jobs, retry_jobs_now
 from streamfw.jobs.filters import tasks_of
-from streamfw.jobs.kinds import JobRecord
+from streamfw.jobs.records import JobRecord
+from streamfw.util.sync_bridge import await_with_loop, run_in_this_thread
 from streamfw.util.task_names import is_task_queue
-from streamfw.util.waiting import await_with_loop, run_in_this_thread
 
 T = TypeVar("T")
 _TIMEOUT_SECONDS: Final = 25.0  # less than gunicorn gives a request

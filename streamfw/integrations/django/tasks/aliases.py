@@ -21,12 +21,12 @@ from streamfw.errors import ConfigError
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.django_setup import TASK_BACKEND, task_aliases
-from streamfw.util.near import near
+from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import declare
 
 from .api import Task
 from .options import CALL_OPTIONS, TASK_OPTIONS, declared_options, task_option_mistakes, unknown_option_text
-from .periodic import PeriodicTask
+from .schedules import PeriodicTask
 
 _SUBSCRIBER_OPTIONS: Final = ("workers", *CALL_OPTIONS)
 _OPTIONS: Final = (*_SUBSCRIBER_OPTIONS, "keep", "database", "tasks", "schedules")

@@ -19,8 +19,8 @@ from streamfw.vocabulary.declaration import MARKED, declarations
 
 from .aliases import TaskAlias, database_of_tasks
 from .database import broker_of_tasks
+from .database_advice import is_empty_database, stranded_tasks_warning, unchosen_database_warning
 from .loading import import_tasks
-from .placement import is_empty_database, stranded_tasks_warning, unchosen_database_warning
 from .references import reference_mistakes
 
 

@@ -22,7 +22,7 @@ from streamfw.jobs.keeper import JobMonitor
 from streamfw.util.task_names import FIRINGS_PREFIX
 
 from .aliases import TaskAlias, database_of_tasks, validated_aliases
-from .placement import is_empty_database
+from .database_advice import is_empty_database
 
 
 class TaskJobs(Jobs):

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from string import Formatter
 from typing import Any, Final
 
-from streamfw.util.near import near
 from streamfw.util.signatures import signature_of
+from streamfw.util.suggestions import near
 
 from .api import Task
 

@@ -20,7 +20,7 @@ from django.utils.module_loading import module_has_submodule
 from streamfw.errors import ConfigError
 
 from .registry import forget_tasks_of
-from .sources import spellings_of_task
+from .source_analysis import spellings_of_task
 
 SKIPPED_CHECK_ID: Final = "streamfw.W004"  # the system check for a module that workers run without
 

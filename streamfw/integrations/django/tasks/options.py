@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from streamfw.engine.assembly.checks.declaration_checks import FOREIGN_OPTIONS, option_mistakes
-from streamfw.util.advice import attempts_remedy
-from streamfw.util.near import near
+from streamfw.util.remedies import attempts_remedy
+from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import declare
 
 from .api import base

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from importlib import import_module
 
 from streamfw.errors import ConfigError
-from streamfw.util.near import near
+from streamfw.util.suggestions import near
 
 from .aliases import TaskAlias
 from .api import InvalidTask, Task, is_task

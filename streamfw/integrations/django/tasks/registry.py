@@ -23,7 +23,7 @@ from django.apps import apps
 from streamfw.errors import MessageError
 
 from .api import Task, is_task
-from .sources import defines_task, find_module_spec, origins_of_name, parse_source
+from .source_analysis import defines_task, find_module_spec, origins_of_name, parse_source
 
 _MAX_SEARCH_STEPS: Final = 100  # imports and assignments that one search follows
 _tasks: Final[dict[str, Task]] = {}  # by path

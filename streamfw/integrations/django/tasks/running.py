@@ -20,26 +20,26 @@ from django.db import connections
 from django.dispatch import Signal
 from django.utils import timezone
 
-from streamfw.app.frozen import publish_running_tasks
+from streamfw.app.gil_observer import publish_running_tasks
 from streamfw.brokerkit.private.django import set_return_value
-from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
-from streamfw.engine.runtime.calling.second_look import Refused
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.engine.runtime.lease_check import Refused
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS, TaskCall
 from streamfw.errors import MessageError, StreamError
-from streamfw.errors.in_full import class_path, full_traceback
+from streamfw.errors.job_tracebacks import class_path, full_traceback
 from streamfw.jobs.history import Details, Wrapped, current_details
 from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.jobs.recorder import Cancelled
 from streamfw.observe.task_counts import count_attempt
 from streamfw.outcome import ACK, Backoff, DeadLetter, ErrorRule, Outcome, Retry
-from streamfw.outcome.deciding import Ending
 from streamfw.outcome.policy import CallOptions
-from streamfw.util.waiting import run_in_loop
+from streamfw.outcome.verdicts import Ending
+from streamfw.util.sync_bridge import run_in_loop
 
 from .aliases import TaskAlias
 from .api import RESULTS, TaskResult, base, signals
 from .calls import Call
-from .children import ChildProcesses
+from .child_processes import ChildProcesses
 from .registry import find_task
 from .results import removed_task, result_of
 from .values import BadResult, encode_result, positional_arguments

@@ -12,15 +12,15 @@ from django.db import connections
 from django.utils.module_loading import import_string
 
 from streamfw.app import App
-from streamfw.app.stuck import TASK_HANDLERS
+from streamfw.app.stuck_tasks import TASK_HANDLERS
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.naming import resolve_store_name
+from streamfw.brokerkit.store.store_name import resolve_store_name
 from streamfw.codec import JsonCodec
 from streamfw.component import Component
 from streamfw.config.reading import read
 from streamfw.config.settings import Settings
 from streamfw.contracts.limits import TASK_LOCKS, NamedLimit
-from streamfw.engine.assembly.built import Built
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BuildError, ConfigError
 from streamfw.features.scheduling import Schedule
 from streamfw.jobs import Jobs
@@ -29,12 +29,12 @@ from streamfw.vocabulary.router import Router
 
 from .aliases import TaskAlias, validated_aliases
 from .api import exceptions
-from .children import ChildProcesses
+from .child_processes import ChildProcesses
 from .database import TaskJobs, broker_of_tasks, is_database_of_tasks
-from .periodic import PeriodicTask
 from .references import import_task
 from .running import ON_ERROR, make_handler
-from .starting import WorkerStart
+from .schedules import PeriodicTask
+from .worker_start import WorkerStart
 
 GROUP: Final = "tasks"
 # Implements the option ``lock``: one task at a time for each key.

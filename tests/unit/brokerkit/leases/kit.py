@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.brokerkit.leases.claims import Claims
-from streamfw.brokerkit.leases.due import DueRow
+from streamfw.brokerkit.leases.due_rows import DueRow
 from streamfw.brokerkit.leases.rows import LeasedDelivery
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, update_for_outcome

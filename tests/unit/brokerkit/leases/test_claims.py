@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw.broker import Health, Waiting
+from streamfw.brokerkit.leases.in_doubt import InDoubtClaims
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import CLOSE_TIMEOUT_SECONDS
-from streamfw.brokerkit.leases.unanswered import InDoubtClaims
 from streamfw.brokerkit.suspects import ALONE, ISOLATION_SECONDS, SURVIVED
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import RELEASE, DeadLetter, Drop

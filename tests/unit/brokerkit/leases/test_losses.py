@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw.broker import Health
-from streamfw.brokerkit.leases.keeping import keep_leaving
+from streamfw.brokerkit.leases.heartbeat import keep_leaving
 from streamfw.brokerkit.leases.term import grace_of
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable

@@ -11,7 +11,7 @@ from streamfw import App, Outgoing, Publisher, SyncPublisher, subscriber
 from streamfw.errors import Rejected, Unavailable, Unroutable
 from streamfw.integrations.sync import SyncApp
 from streamfw.outbox import Outbox
-from streamfw.util.seldom import LogThrottle
+from streamfw.util.log_throttle import LogThrottle
 from tests.helpers import eventually, pumps_of
 
 PAYLOADS = [1, object(), object()]

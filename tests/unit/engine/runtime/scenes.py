@@ -8,10 +8,10 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 from streamfw import Backoff, Batch
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
-from streamfw.engine.runtime.state.plan import CommitSharing
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
+from streamfw.engine.runtime.pump_plan import CommitSharing
 from streamfw.outcome import SETTLED
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.outcome.policy import Policy
 from tests.unit.rig import BARE, FakeDelivery, FakeSource, FakeUnit, pumping
 from tests.virtual_time import elapsed, now, until

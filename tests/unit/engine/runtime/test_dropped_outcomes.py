@@ -11,7 +11,7 @@ from streamfw import Ack, App, Batch, DeadLetter, Drop, Outcome, PartialFailure,
 from streamfw.component import Component
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
-from streamfw.util import seldom
+from streamfw.util import log_throttle
 from tests.helpers import eventually, pumps_of
 
 
@@ -305,7 +305,7 @@ async def test_later_lines_count_what_was_not_logged(caplog, monkeypatch):
     async with App(ship, broker="memory://").running() as app:
         await app.publish_many("orders", range(50))
         await eventually(lambda: pumps_of(app)[0].counters.acked == 50)
-        monkeypatch.setattr(seldom, "monotonic", lambda: float("inf"))
+        monkeypatch.setattr(log_throttle, "monotonic", lambda: float("inf"))
         await app.publish("orders", 1)
         await eventually(lambda: pumps_of(app)[0].counters.acked == 51)
     assert [text.rpartition(" (")[2] for text in caplog.messages] == [

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw import App, Batch, Retry, subscriber
-from streamfw.engine.runtime.holding.handover import BLOCK_THRESHOLD, Handover
+from streamfw.engine.runtime.key_handover import BLOCK_THRESHOLD, Handover
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 

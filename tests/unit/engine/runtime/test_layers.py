@@ -10,19 +10,18 @@ import pytest
 
 from streamfw import Ack, DeadLetter, Drop, Retry
 from streamfw.broker import Subscription, UnitOfWork
-from streamfw.contracts.slot import CURRENT_WORKER, WorkerState
 from streamfw.contracts.store.transactions import Terms
 from streamfw.contracts.store.watch import StatementWatch
-from streamfw.engine.runtime.calling import second_look
-from streamfw.engine.runtime.calling.repeats import with_savepoint_guards
-from streamfw.engine.runtime.calling.second_look import Refused, catch_refusals, refuse
-from streamfw.engine.runtime.calling.transaction import TransactionLayer
-from streamfw.engine.runtime.working import expiry
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.engine.runtime import lease_check, message_expiry
+from streamfw.engine.runtime.handler_transaction import TransactionLayer
+from streamfw.engine.runtime.lease_check import Refused, catch_refusals, refuse
+from streamfw.engine.runtime.middleware_savepoints import with_savepoint_guards
 from streamfw.errors import BrokerRefused, LeaseLost, PartialFailure, UnknownRefusal
 from streamfw.message import DUE, EXPIRES, Headers, MessageBatch
 from streamfw.outcome import RELEASE, SETTLED, NotBegun, NotYet, Release
-from streamfw.outcome.asking import BATCH_CALL, BatchCall
-from streamfw.outcome.deciding import Options
+from streamfw.outcome.call_result import BATCH_CALL, BatchCall
+from streamfw.outcome.verdicts import Options
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, after_commit, current_unit
 from streamfw.vocabulary.middleware import compose
 from tests.unit.rig import away
@@ -52,7 +51,7 @@ async def ending_of(call):
 
 
 def new_expiry(max_age=None, expired=Drop, limiter=None):
-    return expiry.Expiry(
+    return message_expiry.Expiry(
         SimpleNamespace(where="", subscription=Subscription("a"), max_age=max_age, expired=expired, limiter=limiter)
     )
 
@@ -80,8 +79,8 @@ def test_the_deadline_of_a_message(headers, timestamp, max_age, deadline, warnin
 
 @pytest.mark.parametrize("kind", [Drop, DeadLetter])
 async def test_expired_messages_leave_their_limit_and_are_logged_once_per_minute(kind, monkeypatch, caplog):
-    monkeypatch.setattr(expiry, "wall_time", lambda: 107.5 + elapsed())
-    monkeypatch.setattr(expiry, "time", SimpleNamespace(monotonic=now))
+    monkeypatch.setattr(message_expiry, "wall_time", lambda: 107.5 + elapsed())
+    monkeypatch.setattr(message_expiry, "time", SimpleNamespace(monotonic=now))
     limiter = Mock()
     deadlines = new_expiry(7, kind, limiter)
     slot = new_slot()
@@ -377,7 +376,7 @@ async def test_a_refusal_replaces_any_error_that_does_not_end_the_worker(kind):
 @pytest.mark.parametrize("is_sure", [False, True])
 @pytest.mark.parametrize(("must_check", "loop_answers"), [(False, False), (True, False), (True, True)])
 async def test_a_thread_begins_only_if_the_loop_has_checked_its_claims(must_check, loop_answers, is_sure, monkeypatch):
-    monkeypatch.setattr(second_look, "_LOOP_TIMEOUT", 0)
+    monkeypatch.setattr(lease_check, "_LOOP_TIMEOUT", 0)
     slot = new_slot()
     slot.mark_preparing()
     slot.pool.needs_claim_check.return_value = must_check
@@ -386,7 +385,7 @@ async def test_a_thread_begins_only_if_the_loop_has_checked_its_claims(must_chec
     slot.task.get_loop().call_soon_threadsafe = lambda check: loop_answers and check()
     handler = Mock()
     with suppress(Refused):
-        second_look.with_lease_check_in_thread(handler)(1, tenant=2)
+        lease_check.with_lease_check_in_thread(handler)(1, tenant=2)
     begins = is_sure and must_check == loop_answers
     assert handler.call_args_list == [((1,), {"tenant": 2})] * begins
     assert (slot.phase, slot.pool.run_claim_check.called) == ("handling" if begins else "refused", loop_answers)

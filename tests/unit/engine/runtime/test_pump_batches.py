@@ -11,7 +11,7 @@ import pytest
 from fast_depends import Depends
 
 from streamfw import App, Message, MessageBatch, PartialFailure, subscriber
-from streamfw.engine.runtime.working.batch_workers import BatchWorkerPool
+from streamfw.engine.runtime.worker_pool_batches import BatchWorkerPool
 from streamfw.errors import BrokerRefused, DecodeError, LeaseLost, SettleError
 from streamfw.inbox import Inbox
 from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry

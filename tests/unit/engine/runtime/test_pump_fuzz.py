@@ -17,11 +17,10 @@ import pytest
 
 from streamfw import Message
 from streamfw.broker import Delivery, Settlement
-from streamfw.engine.runtime import flow
+from streamfw.engine.runtime import fetcher, outcome_dispatcher
+from streamfw.engine.runtime import fetcher as reopener
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.engine.runtime import settler as settler_module
-from streamfw.engine.runtime.fetching import fetcher
-from streamfw.engine.runtime.fetching import fetcher as reopener
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.vocabulary.declaration import Batch
 from tests.unit.rig import BARE, NATIVE, FakeDelivery, FakeSource, Rig, away, prepared, pumping, quick
@@ -40,7 +39,7 @@ class NotingSource(FakeSource):
     note: Callable[[Message], None]
 
 
-class NotingFlow(flow.OutcomeDispatcher):
+class NotingFlow(outcome_dispatcher.OutcomeDispatcher):
     def dispatch(self, delivery: Delivery, outcome: Outcome) -> bool:
         stays = super().dispatch(delivery, outcome)
         if isinstance(outcome, Drop | DeadLetter):
@@ -232,7 +231,7 @@ async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pump_module, "OutcomeDispatcher", NotingFlow)
     monkeypatch.setattr(settler_module, "backoff", soon)
     monkeypatch.setattr(reopener, "backoff", soon)
-    monkeypatch.setattr(flow, "RERUN_DELAY_RANGE", (0.001, 0.002))
+    monkeypatch.setattr(outcome_dispatcher, "RERUN_DELAY_RANGE", (0.001, 0.002))
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.02)
     seeds = range(int(FIRST), int(LAST))
     for begin in range(seeds.start, seeds.stop, AT_ONCE):

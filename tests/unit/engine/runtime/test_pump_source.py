@@ -13,9 +13,9 @@ import pytest
 
 from streamfw import Attempt, Batch, Message
 from streamfw.broker import Settlement
+from streamfw.engine.runtime import fetcher
+from streamfw.engine.runtime import fetcher as reopener
 from streamfw.engine.runtime import pump as pump_module
-from streamfw.engine.runtime.fetching import fetcher
-from streamfw.engine.runtime.fetching import fetcher as reopener
 from streamfw.errors import BrokerClosed, BrokerRefused, CodecUnavailable
 from streamfw.outcome import Ack, DeadLetter, Outcome, Policy, Retry
 from tests.helpers import eventually

@@ -9,8 +9,8 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.brokerkit.signal import Signal
-from streamfw.engine.publishing import transmitting
-from streamfw.engine.runtime.connecting.reachability import FORGET_AFTER_SECONDS, UNHEALTHY_AFTER_SECONDS, Reachability
+from streamfw.engine.publishing import transmitter
+from streamfw.engine.runtime.reachability import FORGET_AFTER_SECONDS, UNHEALTHY_AFTER_SECONDS, Reachability
 from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.message import Outgoing
@@ -86,7 +86,7 @@ def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over)
 
 
 async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.fetching.fetcher.backoff", lambda attempt: 60.0)
+    monkeypatch.setattr("streamfw.engine.runtime.fetcher.backoff", lambda attempt: 60.0)
     shared = Reachability()
     one, two = FakeSource(prepared(3)), FakeSource(prepared(3))
     one.fail_fetch(away())
@@ -142,8 +142,8 @@ async def test_a_drain_that_gives_blocked_settlements_up_says_so(monkeypatch, ca
 
 
 async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transmitting, "FEW_MESSAGES", 3)
-    monkeypatch.setattr(transmitting, "MAX_IN_FLIGHT_BYTES", 2)
+    monkeypatch.setattr(transmitter, "FEW_MESSAGES", 3)
+    monkeypatch.setattr(transmitter, "MAX_IN_FLIGHT_BYTES", 2)
     gate = asyncio.Event()
     publish = MemoryConnection.publish
 
@@ -165,7 +165,7 @@ async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyP
 async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.working.workers.CANCEL_INTERVAL", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.worker_pool.CANCEL_INTERVAL", 0.05)
     cancelled, stubborn = 0, True
 
     @subscriber("q", timeout=0.05, attempts=1)

@@ -9,11 +9,11 @@ import pytest
 
 from streamfw import Batch, Drop, Retry
 from streamfw.codec import KeyedDecoder
-from streamfw.contracts.slot import CURRENT_WORKER, untimed
+from streamfw.contracts.worker_state import CURRENT_WORKER, untimed
 from streamfw.errors import CodecUnavailable
 from streamfw.message import EXPIRES, Headers
 from streamfw.outcome import Alone, NotYet
-from streamfw.outcome.asking import messages_of
+from streamfw.outcome.call_result import messages_of
 from streamfw.util.clock import CLOCK_OFFSETS
 from tests.virtual_time import block, elapsed, now, until
 
@@ -350,7 +350,7 @@ async def test_the_rest_of_a_batch_waits_for_its_codec(monkeypatch):
         values.append(batch.values)
 
     values = []
-    monkeypatch.setattr("streamfw.engine.runtime.flow.NOT_BEGUN_DELAY_RANGE", (2, 2))
+    monkeypatch.setattr("streamfw.engine.runtime.outcome_dispatcher.NOT_BEGUN_DELAY_RANGE", (2, 2))
     async with playing("a1 b1 b2 c1", {"a1": note}, batch=Batch(4, wait=0)) as scene:
         scene.pool.decode = KeyedDecoder(decode)
         assert await scene.to_the_end() in ("a1@0 c1+b1+b2@2", "a1@0 b1+b2+c1@2")

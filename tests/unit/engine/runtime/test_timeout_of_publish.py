@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw import App, Backoff, Batch, Message, Publisher
-from streamfw.contracts.slot import WorkerState
+from streamfw.contracts.worker_state import WorkerState
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import eventually
 

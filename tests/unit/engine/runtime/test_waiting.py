@@ -9,11 +9,11 @@ import pytest
 
 from streamfw import Drop
 from streamfw.contracts.administration import RetryingMessage
-from streamfw.contracts.slot import WorkerState
-from streamfw.engine.runtime.waiting import known_retries
-from streamfw.engine.runtime.waiting.known_retries import KnownRetries
-from streamfw.engine.runtime.waiting.lanes import Lanes
-from streamfw.engine.runtime.working.turns import RetryQueue
+from streamfw.contracts.worker_state import WorkerState
+from streamfw.engine.runtime import known_retries
+from streamfw.engine.runtime.key_lanes import Lanes
+from streamfw.engine.runtime.known_retries import KnownRetries
+from streamfw.engine.runtime.retry_queue import RetryQueue
 from streamfw.message import EXPIRES, Headers
 from tests.virtual_time import elapsed, now, until
 

@@ -10,7 +10,7 @@ from django.core.management.base import CommandError, OutputWrapper
 from django.db import DEFAULT_DB_ALIAS
 
 from streamfw.integrations.django.core_commands import APP_LABEL, MIGRATION_NAME, extended_command, readable_states
-from streamfw.integrations.django.migrating import RUNNING_MIGRATE, MigrateOptions, create_tables
+from streamfw.integrations.django.table_migration import RUNNING_MIGRATE, MigrateOptions, create_tables
 
 _NO_PLAN = "  No planned migration operations.\n"
 

@@ -33,7 +33,7 @@ from streamfw import (
     SyncPublisher,
     subscriber,
 )
-from streamfw.engine.runtime.working import workers as worker_pool
+from streamfw.engine.runtime import worker_pool as worker_pool
 from streamfw.errors import NotRunning
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of

@@ -15,7 +15,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from streamfw.engine.runtime.offload.task_calls import TaskCall, _raise_if_still_in
-from streamfw.util.waiting import run_in_this_thread
+from streamfw.util.sync_bridge import run_in_this_thread
 from tests.helpers import PATIENCE, eventually_blocking
 
 

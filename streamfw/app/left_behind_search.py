@@ -1,0 +1,78 @@
+"""Warns after the start of an app about groups that are *left behind*: they still have messages, but no subscriber.
+
+That happens when a deploy renames an app or a group, or removes a subscriber. `streamfw.observe.left_behind` has the
+rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from streamfw.broker import Connection
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
+from streamfw.engine.assembly.built_app import Built
+from streamfw.errors import StreamError
+from streamfw.observe.depths import Place, read_left_behind
+from streamfw.observe.diagnosis import CONSUMER_GONE_SECONDS, diagnose_group
+from streamfw.observe.findings import finding_of
+from streamfw.observe.left_behind import TAKEN_WITHIN_SECONDS, names_at_risk
+from streamfw.util.printable import one_line
+
+logger = logging.getLogger("streamfw")
+SCAN_DELAYS: Final = (0.0, TAKEN_WITHIN_SECONDS + 1, 60.0, CONSUMER_GONE_SECONDS + 60)
+"""Seconds before each scan. In a deploy, the processes with the old name stop after the new ones have started."""
+_SCAN_TIMEOUT_SECONDS: Final = 60.0
+
+
+class LeftBehindSearch:
+    """Reads each broker's queues once, and again only while other groups subscribe to the app's names."""
+
+    def __init__(self, built: Built, connections: Mapping[str, Connection], tasks: Supervisor) -> None:
+        self._built = built
+        self._connections = connections
+        self._tasks = tasks
+
+    def start(self, broker: str) -> None:
+        """Start scanning a connected broker, in the background."""
+        built = self._built
+        subscriptions = [
+            subscriber.subscription
+            for subscriber in built.fixed()
+            if subscriber.broker == broker and not subscriber.internal
+        ]
+        left_out = [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]
+        if names_at_risk(built.brokers[broker], subscriptions) and built.brokers[broker].offers(Administration):
+            place = Place(built.brokers[broker], subscriptions, broker, left_out=left_out)
+            self._tasks.repeat(f"looking for groups left behind at {broker!r}", partial(self._search, place))
+
+    async def _search(self, place: Place) -> StepResult:
+        """Scan after each of `SCAN_DELAYS`, and warn once of each group.
+
+        Stop early when every other group is reported.
+        """
+        reported: set[tuple[str, str]] = set()
+        for delay in SCAN_DELAYS:
+            await asyncio.sleep(delay)
+            try:
+                async with asyncio.timeout(_SCAN_TIMEOUT_SECONDS):
+                    other_groups = await read_left_behind(self._connections[place.broker_name], place)
+            except (StreamError, OSError) as error:  # the app may lack a right, and health reports an outage
+                logger.debug("broker %r: the other groups cannot be read: %r", place.broker_name, error)
+                continue
+            except Exception:  # the search only informs, so health must not depend on it
+                logger.exception("broker %r: the search for groups that are left behind failed", place.broker_name)
+                continue
+            for queue in other_groups:
+                if queue.left_behind_by and (queue.name, queue.group) not in reported:
+                    reported.add((queue.name, queue.group))
+                    finding = finding_of(queue, diagnose_group(queue, is_left_behind=True))
+                    assert finding is not None
+                    logger.warning("broker %r: %s", place.broker_name, one_line(f"{finding.title}. {finding.reason}"))
+            if reported.issuperset((queue.name, queue.group) for queue in other_groups):
+                break
+        return DONE

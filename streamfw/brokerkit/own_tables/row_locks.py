@@ -1,0 +1,379 @@
+"""The row lock form: an open transaction holds the rows of a claim, and its commit writes all their outcomes.
+
+Outcomes are recorded until the last row of the claim has one. If the table has a lease column, a claim ends after
+`MAX_CLAIM_SECONDS` at the latest, and its unfinished rows get a lease. Otherwise it lasts as long as its slowest row.
+So claims start with one row per worker, and only grow while they end quickly and rows are left.
+
+A renewal is a statement on the claim's connection. Without one, the server ends the session, which frees the rows of a
+suspended process. A claim that ends after `MAX_CLAIM_SECONDS` needs no such statement. So its connection, which has no
+`RenewalTimeouts`, cannot delay the renewal of leased rows.
+
+If the commit fails, the rows are free. Their outcomes are then written without a lock, apart from each other, so a row
+that is refused or delayed does not repeat the others. This process skips a refused row for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final, Protocol
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit.leases.due_rows import DueRowReader
+from streamfw.brokerkit.leases.rows import Claim, RowId, Version
+from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, FailureType, RowUpdate
+from streamfw.contracts.supervisor import supervisor_of
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.outcome import ACK
+
+from .options import QueueTable
+from .rows import OwnTableStatements, SkippedRows, TableRow
+from .source import RowSource
+
+MAX_CLAIM_SECONDS = 1.0
+_QUICK_CLAIM_SECONDS: Final = 0.25  # a claim has to end within this time, for the next one to be larger
+
+
+class ClaimTransaction(Protocol):
+    """The transaction of one claim. It never uses a later connection. Its methods raise `BrokerError`."""
+
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Begin, and lock rows; see `OwnTableStatements.claim`."""
+
+    async def ping(self) -> None:
+        """Keep the session from being ended as idle."""
+
+    async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        """Write the updates, lease the other rows, and commit."""
+
+    async def discard(self) -> None:
+        """Roll back unless it is committed, and return the connection. May be called again. Never raises."""
+
+
+class LockedClaim:
+    """One claim: its transaction, its rows, and the outcomes that its commit will write.
+
+    `begin` returns the transaction. `on_broken` is called if its connection ends.
+    """
+
+    def __init__(
+        self, begin: Callable[[Callable[[], None]], ClaimTransaction], on_broken: Callable[[LockedClaim], None]
+    ) -> None:
+        self.transaction = begin(lambda: on_broken(self))
+        self.rows: dict[RowId, TableRow] = {}  # those without an outcome
+        self.updates: list[RowUpdate[TableRow]] = []  # the recorded outcomes
+        self.started_at = time.monotonic()
+        self.token = 0  # 0 until the claim has rows
+        self.is_open = True  # outcomes can still be recorded
+        self.is_written = False  # `end_without_commit` has nothing more to write
+        self.finished = asyncio.Event()  # set when the transaction has ended
+        self.timer: asyncio.TimerHandle | None = None  # ends the claim after `MAX_CLAIM_SECONDS`
+
+
+class RowLockSource(RowSource):
+    """One subscription in the row lock form.
+
+    - `rows`: the statements outside of a claim.
+    - `start`: returns a new transaction, which calls its argument if its connection ends.
+    - `max_claims`: the largest number of claims at a time.
+
+    With transactional handlers, each claim is one handler's transaction; see `claim_of`.
+    """
+
+    def __init__(
+        self,
+        owner: SourceOwner,
+        subscription: Subscription,
+        table: QueueTable,
+        rows: OwnTableStatements,
+        lease: float,
+        poll: float,
+        max_body: int,
+        begin: Callable[[Callable[[], None]], ClaimTransaction],
+        max_claims: int,
+    ) -> None:
+        super().__init__(owner, subscription, table, _RowLockStatements(self, rows), lease, poll, max_body)
+        self._direct = rows
+        self._begin = begin
+        self._max_claims = max_claims
+        if isinstance(rows, DueRowReader):
+            self._due_reader = rows
+        self._falls_back_to_lease = table.leased_until is not None and not subscription.transactional
+        self._min_claim_size = (subscription.batch or 1) * (1 if subscription.transactional else subscription.workers)
+        self._claim_size = self._min_claim_size  # rows; adapts to how long the claims last
+        self._claims: dict[int, LockedClaim] = {}  # by token
+        self._commit_tasks = supervisor_of(self).child()
+
+    @property
+    def _must_wait(self) -> bool:
+        return super()._must_wait or (bool(self.in_flight.rows) and len(self._claims) >= self._max_claims)
+
+    async def _may_claim(self) -> bool:
+        if len(self._claims) < self._max_claims:
+            return await super()._may_claim()
+        await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
+        return False
+
+    async def lock_rows(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Claim rows in a new transaction."""
+        locked = LockedClaim(self._begin, self._on_claim_broken)
+        try:
+            rows = await locked.transaction.claim(
+                limit if self._falls_back_to_lease else min(limit, self._claim_size), max_inline_bytes, claim, skipped
+            )
+            if rows and not locked.is_open:
+                raise BrokerUnavailable("the connection of a claim was lost before its first handler began")
+            if (skipped := self._rows_to_skip()) and any(row.id in skipped for row in rows):
+                rows = []  # another claim of this source has freed them meanwhile
+                self.wake()
+            if not rows:
+                locked.is_open = False
+                await locked.transaction.commit((), ())
+        except BaseException:
+            await locked.transaction.discard()
+            raise
+        if not rows:
+            self._claim_size = self._min_claim_size  # the next rows may be slow ones
+            await locked.transaction.discard()
+            return rows
+        locked.rows = {row.id: row for row in rows}
+        locked.token = claim.token
+        self._claims[claim.token] = locked
+        if self._falls_back_to_lease:
+            locked.timer = asyncio.get_running_loop().call_later(MAX_CLAIM_SECONDS, self._commit_soon, locked)
+        return rows
+
+    def claim_of(self, row: TableRow) -> LockedClaim | None:
+        """Return the claim of a row, unless its transaction has ended."""
+        return self._claims.get(row.claim.token)
+
+    async def record_updates(self, updates: Sequence[RowUpdate[TableRow]]) -> list[RowUpdate[TableRow]]:
+        """Record outcomes in their claims. Return those whose claim is over."""
+        late = []
+        for update in updates:
+            locked = self._claims.get(update.row.claim.token)
+            if locked is None or not locked.is_open:
+                late.append(update)
+            elif locked.rows.pop(update.row.id, None) is not None:  # otherwise it was recorded before
+                locked.updates.append(update)
+                if not locked.rows or (update.action == BACK and self._falls_back_to_lease):
+                    asyncio.get_running_loop().call_soon(self._commit_soon, locked)
+        for locked in {self.claim_of(update.row) for update in late}:
+            if locked is not None:
+                await locked.finished.wait()  # for a commit, not for a delivery
+        return late
+
+    def _commit_soon(self, locked: LockedClaim) -> None:
+        """Stop recording outcomes in a claim, and commit it in a task."""
+        if locked.is_open:
+            locked.is_open = False
+            self._commit_tasks.spawn("ending a claim", self._commit_claim(locked))
+
+    async def _commit_claim(self, locked: LockedClaim) -> None:
+        """Write a claim's outcomes and commit.
+
+        Then adapt the size of the next claims to how long this one has lasted.
+        """
+        try:
+            await locked.transaction.commit(
+                locked.updates, list(locked.rows.values()) if self._falls_back_to_lease else ()
+            )
+        except BrokerError as error:
+            self._table.log.warning("%r: a claim could not be ended: %s", self, error)
+            await self.end_without_commit(locked)
+            return
+        if not self._falls_back_to_lease:
+            self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+        if time.monotonic() - locked.started_at > _QUICK_CLAIM_SECONDS:
+            self._claim_size = max(self._min_claim_size, self._claim_size // 4)
+        elif len(locked.updates) >= self._claim_size and not self.subscription.transactional:
+            self._claim_size *= 2
+        await self._finish_claim(locked)
+
+    async def ping(self, locked: LockedClaim) -> None:
+        """Keep a claim's session alive. A failure is its end, also if the driver reports no closed connection."""
+        if self._falls_back_to_lease:  # the claim ends long before its session would
+            return
+        try:
+            await locked.transaction.ping()
+        except BrokerError:
+            self._on_claim_broken(locked)
+
+    def _on_claim_broken(self, locked: LockedClaim) -> None:
+        """Handle a claim whose locks are gone: lose its unfinished rows, and write its outcomes without the locks."""
+        if locked.is_open:
+            locked.is_open = False
+            if locked.token:
+                self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+                self._commit_tasks.spawn("ending a claim", self.end_without_commit(locked))
+
+    async def end_without_commit(self, locked: LockedClaim) -> None:
+        """End a claim whose transaction has not written the recorded outcomes, and write them. Other rows are lost."""
+        locked.is_open = False
+        self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+        try:
+            await locked.transaction.discard()
+            if not locked.is_written:
+                locked.is_written = True
+                await self._write_or_bisect([update for update in locked.updates if update.action != BACK])
+        finally:
+            await self._finish_claim(locked)
+
+    async def _write_or_bisect(self, updates: Sequence[RowUpdate[TableRow]]) -> None:
+        """Write outcomes outside of a claim. Halve a group that fails because of its rows, and log what still fails."""
+        try:
+            if updates:
+                await self._direct.write(updates)
+        except BrokerError as error:
+            failure = "refused" if isinstance(error, BrokerRefused) else self._direct.classify_error(error)
+            if failure in ("refused", "locked", "slow") and (half := len(updates) // 2):
+                await self._write_or_bisect(updates[:half])
+                await self._write_or_bisect(updates[half:])
+                return
+            reason = f"the outcomes of {len(updates)} messages could not be written, so they come again: {error}"
+            if failure == "refused":
+                reason = f"the table refuses the outcome of message {updates[0].row.message_id!r}: {error}"
+                self.retries.record_refusal(updates[0].row.id, None, reason)
+            self._table.log.warning("%r: %s", self, reason)
+
+    async def _finish_claim(self, locked: LockedClaim) -> None:
+        """Close a claim's transaction, forget the claim, and plan a claim for the rows that it has returned."""
+        try:
+            await locked.transaction.discard()
+        finally:
+            if locked.timer is not None:
+                locked.timer.cancel()
+            self._claims.pop(locked.token, None)
+            locked.finished.set()
+        for row, action, delay, _ in locked.updates:
+            if action not in (DONE, DEAD):  # only now can they be claimed
+                self._outcomes.record_returned(row.priority, row.id, action, delay and 0.001)
+        self._wake_for_returned()
+        self._wakeup.set()
+
+    def _rows_to_skip(self) -> SkippedRows:
+        """Return the rows that a claim must skip, also those whose outcomes are being written after a rollback."""
+        being_written = [
+            update.row.id for locked in self._claims.values() if not locked.is_open for update in locked.updates
+        ]
+        return {**dict.fromkeys(being_written), **super()._rows_to_skip()}
+
+    def drop_lost(self, deliveries: Sequence[TableRow]) -> None:
+        """Drop lost rows from the pump's buffer. The claim of a lost row ends as a whole."""
+        super().drop_lost(deliveries)
+        for locked in {self.claim_of(row) for row in deliveries}:
+            if locked is not None:
+                self._on_claim_broken(locked)
+
+    def leave_claim(self, rows: Sequence[TableRow]) -> None:
+        """Lose rows that their claim cannot serve. They can be claimed again when its other rows have an outcome."""
+        super().drop_lost(self.in_flight.lose(rows))
+        locked = self.claim_of(rows[0])
+        if locked is None:
+            return
+        for row in rows:
+            locked.rows.pop(row.id, None)
+        if not locked.rows:
+            self._commit_soon(locked)
+
+    async def commit_finished(self) -> None:
+        """End the claims that can end, and wait for it."""
+        for locked in list(self._claims.values()):
+            if (
+                self._falls_back_to_lease
+                or not locked.rows
+                or (self._closed and self.in_flight.locked_ids.isdisjoint(locked.rows))
+            ):
+                self._commit_soon(locked)
+        await self._commit_tasks.wait()
+
+    async def flush(self, deadline: float) -> None:
+        """Commit the claims that can end, and wait for that until `deadline`."""
+        self._check_open()
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self.commit_finished()
+        except TimeoutError:
+            pass
+
+    async def _release_all(self) -> None:
+        await super()._release_all()
+        await self.commit_finished()
+
+    async def _disconnect(self) -> None:
+        for locked in list(self._claims.values()):  # a handler that did not finish, or a server that does not answer
+            locked.is_open = False
+            await locked.transaction.discard()
+
+
+class _RowLockStatements:
+    """`OwnTableStatements` whose statements go to the transactions of their claims while those last, and otherwise to
+    `direct`.
+    """
+
+    def __init__(self, source: RowLockSource, direct: OwnTableStatements) -> None:
+        self._source = source
+        self._direct = direct
+        self.log = direct.log
+
+    async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        return await self._source.lock_rows(limit, max_inline_bytes, claim, skipped)
+
+    async def acknowledge(self, rows: Sequence[TableRow]) -> int:
+        late = await self._source.record_updates([RowUpdate(row, DONE, 0.0, ACK) for row in rows])
+        return len(rows) - len(late) + (await self._direct.acknowledge([update.row for update in late]) if late else 0)
+
+    async def write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None = None) -> Collection[RowId]:
+        late = await self._source.record_updates(updates)
+        recorded = {update.row.id for update in updates}.difference([update.row.id for update in late])
+        # Others may have the row by now.
+        late = [update for update in late if update.row.fences or update.outcome is ACK]
+        return recorded.union(await self._direct.write(late, timeout) if late else ())
+
+    async def renew(self, rows: Sequence[TableRow]) -> Collection[RowId]:
+        """Ping the claims of locked rows, and renew the rows that have a lease. Return the ids of both."""
+        claims = {locked for row in rows if (locked := self._source.claim_of(row)) is not None and locked.is_open}
+        await asyncio.gather(*map(self._source.ping, claims), return_exceptions=True)
+        locked_ids = {row.id for row in rows if not row.fences and not row.lost}
+        leased = [row for row in rows if row.fences]
+        return locked_ids.union(await self._direct.renew(leased) if leased or not rows else ())
+
+    async def find_owned(self, rows: Sequence[TableRow]) -> Collection[RowId]:
+        return await self._direct.find_owned([row for row in rows if row.fences])
+
+    async def next_due(self, since: float) -> float | None:
+        return await self._direct.next_due(since)
+
+    async def store_recovered(self, row: TableRow, recovered: int) -> None:
+        """Do nothing, because locked rows are never suspects."""
+
+    async def store_attempts(self, rows: Sequence[TableRow]) -> None:
+        """Do nothing, because no retry waits in the process."""
+
+    async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+        return await self._direct.remove_late_successes(rows)
+
+    async def find_existing(self, rows: Sequence[TableRow]) -> Collection[RowId]:
+        return await self._direct.find_existing(rows)
+
+    async def find_unlocked(self, rows: Sequence[TableRow]) -> Collection[RowId]:
+        """Return the ids of rows that no other session has locked.
+
+        A row's own claim does not block its outcome: that claim waits for the outcome before it ends.
+        """
+        claimed = {row.id for row in rows if self._source.claim_of(row) is not None}
+        others = [row for row in rows if row.id not in claimed]
+        if not others:
+            return claimed
+        return claimed.union(await self._direct.find_unlocked(others))
+
+    async def read_body_sizes(self, rows: Sequence[TableRow]) -> Mapping[RowId, int]:
+        return await self._direct.read_body_sizes(rows)
+
+    async def read_bodies(self, rows: Sequence[TableRow]) -> Mapping[RowId, bytes]:
+        return await self._direct.read_bodies(rows)
+
+    def classify_error(self, error: BrokerError) -> FailureType | None:
+        return self._direct.classify_error(error)

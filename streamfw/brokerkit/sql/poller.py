@@ -1,0 +1,88 @@
+"""Polls all standard queues of a connection with one read, which saves a claim per idle queue.
+
+The result is only a hint: each source still claims by itself about every `SOURCE_POLL_SECONDS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from streamfw.brokerkit.leases.isolation import Neighbour
+from streamfw.brokerkit.poll_interval import PollInterval
+from streamfw.contracts.supervisor import StepResult, Supervisor
+from streamfw.errors import BrokerError
+
+from .database import SECOND, Database, Session
+from .standard_rows import StandardRows
+
+SOURCE_POLL_SECONDS: Final = 1.0
+_QUEUES_PER_STATEMENT: Final = 100
+# For one group: the id of a free row, and when the next one is due. A join with the groups could use no range.
+_POLL_GROUP: Final = """
+select {id}, (select id from {table} where consumer = {id} and due is null
+    and (leased_until is null or leased_until <= ?) limit 1),
+  (select due from {table} where consumer = {id} and due is not null order by due limit 1)"""
+
+
+class QueuePoller:
+    """Wakes those of `readers` that have messages.
+
+    It polls after `poll_soon`, and at the intervals of `PollInterval`.
+    """
+
+    def __init__(self, database: Database, readers: Mapping[Neighbour, StandardRows], poll: float) -> None:
+        self._database = database
+        self._readers = readers
+        self._poll = poll
+        self._poll_requested = asyncio.Event()
+        self._interval = PollInterval(poll)
+        self._free_rows: set[int] = set()  # the ids that the last poll has found
+
+    def start(self, tasks: Supervisor) -> None:
+        """Poll until `tasks` ends. Calling it again does nothing."""
+        tasks.repeat("looking for messages", self._poll_once, first=self._poll, wake=self._poll_requested)
+
+    def poll_soon(self) -> None:
+        """Poll now, because another connection has committed."""
+        if self._readers:  # a new source claims anyway
+            self._poll_requested.set()
+
+    async def _poll_once(self) -> StepResult:
+        """Wake each source at the time of its next message. Return the seconds until the next poll."""
+        consumers = {source: rows.consumer for source, rows in self._readers.items()}
+        previous_free_rows = self._free_rows
+        try:
+            waits = await self._seconds_until_due(sorted(set(consumers.values())))
+        except BrokerError:  # their claims report it
+            waits = dict.fromkeys(consumers.values(), 0.0)
+        for source, consumer in consumers.items():
+            if consumer in waits:
+                source.wake(waits[consumer])
+
+        now = asyncio.get_running_loop().time()
+        if self._free_rows - previous_free_rows:  # a row that stays, as in a paused queue, is no traffic
+            self._interval.record_hit(now)
+        return self._interval.next_delay(now)
+
+    async def _seconds_until_due(self, consumers: list[int]) -> dict[int, float]:
+        """Return the seconds until the next message, for the groups that have one. Record their free rows."""
+        table = self._database.dialect.indexed("streamfw_message", "streamfw_message_next")
+
+        async def work(session: Session) -> dict[int, float]:
+            now = await session.now()
+            waits = dict[int, float]()
+            self._free_rows = set()
+            for start in range(0, len(consumers), _QUEUES_PER_STATEMENT):
+                chunk = consumers[start : start + _QUEUES_PER_STATEMENT]
+                sql = " union all ".join(_POLL_GROUP.format(id=consumer_id, table=table) for consumer_id in chunk)
+                for consumer, free_id, due in await session.rows(sql, [now] * len(chunk)):
+                    if free_id is not None:
+                        self._free_rows.add(free_id)
+                        waits[consumer] = 0.0
+                    elif due is not None:
+                        waits[consumer] = (due - now) / SECOND
+            return waits
+
+        return await self._database.read(work) if consumers else {}

@@ -1,0 +1,280 @@
+"""Shows which subscribers of an app could run on another broker, and what would change for them.
+
+This is the output of ``streamfw check --broker``. `current` stands for the app as it is configured, and `target` for
+the app on the other broker. The provider of a feature is the broker, the store, or `REFUSED`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from streamfw.broker import Broker
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.assembly.transaction_plan import plan_transaction
+from streamfw.errors import BuildError
+from streamfw.observe.differences import differences
+from streamfw.observe.guarantees import OVERALL, UNKNOWN
+from streamfw.util.addresses import same_broker
+
+from .feature_uses import REFUSED, FeatureUses, feature_providers
+from .guarantees import group_by_handlers, guarantees_of
+from .output import console, handler_of, say, source_of, table
+from .semantic_changes import BrokerSetup, SemanticChange, semantic_changes
+
+GuaranteeChanges = tuple[tuple[str, str, str], ...]  # (subject, current text, text after the move)
+_PROVIDER_TEXTS = {"broker": "by the broker", "store": "by the store", REFUSED: "refused at the call"}
+_DECLARED_TEXT = "declared by the broker"
+
+
+def show_moves(
+    current_app: Built, target_app: Built | list[Exception], url: str, broker: Broker | None, store: str | None
+) -> None:
+    """Show which subscribers could run on `broker`, and all that would differ. `url` contains no password.
+
+    `target_app`: the app built on that broker, or the errors. `broker` is None if it could not be created. `store`: the
+    app's setting.
+    """
+    errors = [] if isinstance(target_app, Built) else target_app
+    configured_store = store
+    store = target_app.store if isinstance(target_app, Built) else store
+    subscribers = [subscriber for subscriber in current_app.declared() if not subscriber.internal]
+    uses = FeatureUses(
+        getattr(handler.declaration.handler, "__module__", "")
+        for subscriber in subscribers
+        for handler in subscriber.handlers
+    )
+    current_providers = (
+        feature_providers(current_app.brokers["default"], current_app.store not in (None, "default"))
+        if "default" in current_app.brokers
+        else {}
+    )
+    target_providers = (
+        current_providers if broker is None else feature_providers(broker, store not in (None, "default"))
+    )
+    if broker is None or "default" not in current_app.brokers:  # there are no two brokers to compare
+        _show_verdicts(subscribers, errors, target_providers, uses, url)
+        return
+
+    moving = [subscriber for subscriber in subscribers if subscriber.broker == "default"]
+    _show_semantic_changes(semantic_changes(*_broker_setups(current_app, broker, configured_store), moving, uses), url)
+    _show_verdicts(subscribers, errors, target_providers, uses, url)
+    _show_feature_changes(current_providers, target_providers, feature_providers(broker, True), uses, url)
+    _show_guarantee_changes(
+        current_app, target_app.declared() if isinstance(target_app, Built) else (), broker, url, store
+    )
+    if not same_broker(broker.address(), current_app.brokers["default"].address()):
+        say("\nWaiting messages, retries and dead letters do not move with the URL.")
+        if current_app.store not in (None, "default"):
+            say("Delayed messages in the store do, if outbox_aliases has the former URL.")
+
+
+def _broker_setups(current_app: Built, broker: Broker, store: str | None) -> tuple[BrokerSetup, BrokerSetup]:
+    """Return the app now, and on `broker`. The store moves too if its name is ``default``."""
+    database = current_app.brokers.get(store or "")
+    return BrokerSetup(current_app.brokers["default"], database), BrokerSetup(
+        broker, broker if store == "default" else database
+    )
+
+
+def _show_semantic_changes(changes: Sequence[SemanticChange], url: str) -> None:
+    if not changes:
+        return
+    say(f"What would mean something else on {url}, without an error from the build", "bold")
+    output = table("", "change", "seen in the source")
+    for change in changes:
+        output.add_row(change.subject, change.change, ", ".join(change.locations[:5]) or "not found")
+    console().print(output)
+
+
+def _show_verdicts(
+    subscribers: Sequence[BuiltSubscriber],
+    errors: Sequence[Exception],
+    target_providers: Mapping[str, str],
+    uses: FeatureUses,
+    url: str,
+) -> None:
+    """Show whether each subscriber could move. `target_providers`: the provider of each feature after the move."""
+    failed_before_build = any(not isinstance(error, BuildError) for error in errors)
+    output = table("handler", "source", "could move", "why", title=f"Moving to {url}")
+    for subscriber in subscribers:
+        names = [getattr(handler.declaration.handler, "__name__", "") for handler in subscriber.handlers]
+        used = {feature: location for name in names for feature, location in uses.used_by(name).items()}
+        refused = {feature: location for feature, location in used.items() if target_providers.get(feature) == REFUSED}
+        output.add_row(
+            handler_of(subscriber),
+            source_of(subscriber),
+            *_could_move(subscriber, errors, failed_before_build, refused),
+        )
+    console().print(output)
+
+
+def _could_move(
+    subscriber: BuiltSubscriber, errors: Sequence[Exception], is_unknown: bool, refused: Mapping[str, str]
+) -> tuple[str, str]:
+    """Return the cells "could move" and "why" of a subscriber.
+
+    `is_unknown`: the build has failed before it reached the subscribers. `refused`: the location of each feature that
+    the handler uses and the other broker refuses.
+    """
+    where = subscriber.declaration.where
+    obstacles = [_without_location(error, where) for error in errors if _is_error_at(error, where)]
+    refused_calls = [
+        f"{location} uses {feature}, which that broker refuses at the call" for feature, location in refused.items()
+    ]
+    if subscriber.broker != "default" and not obstacles:
+        is_stored = "schedule" in subscriber.from_store or "table" in subscriber.from_store
+        reason = "is kept in the store" if is_stored else f"is on broker {subscriber.broker!r}, not the default"
+        return "stays", "; ".join([reason, *refused_calls])
+    if obstacles:
+        if not isinstance(subscriber.declaration.source, str):
+            obstacles.append("a source object is one broker's own; a plain name moves")
+        return "no", "; ".join([*obstacles, *refused_calls])
+    if is_unknown:
+        return "unknown", "the brokers or the store cannot be made"
+    return ("probably not", "; ".join(refused_calls)) if refused_calls else ("yes", "")
+
+
+def _is_error_at(error: Exception, where: str) -> bool:
+    """Return whether `error` is a mistake in the subscriber that was declared at `where`."""
+    return isinstance(error, BuildError) and (error.where == where or error.where.startswith(f"{where}, "))
+
+
+def _without_location(error: Exception, where: str) -> str:
+    return str(error).removeprefix(where).lstrip(":, ")
+
+
+# -- what would change
+
+
+def _show_feature_changes(
+    current: Mapping[str, str], target: Mapping[str, str], with_store: Mapping[str, str], uses: FeatureUses, url: str
+) -> None:
+    """Show the features of calls that would have another provider, or none.
+
+    The three mappings give each feature's provider: now, after the move, and after the move if the app had a store.
+    """
+    used = [feature for feature, provider in current.items() if provider != REFUSED or uses.locations[feature]]
+    changed = [feature for feature in used if target[feature] != current[feature] or target[feature] == REFUSED]
+    if not changed:
+        return
+    say("Calls that the build cannot check: 'yes' holds only if the service makes none that is refused", "bold")
+    output = table("", "now", f"on {url}", "seen in the source")
+    for feature in changed:
+        target_text = _PROVIDER_TEXTS[target[feature]]
+        if target[feature] == REFUSED != with_store[feature]:
+            target_text += "; the setting `store` supplies it"
+        output.add_row(
+            feature,
+            _PROVIDER_TEXTS[current[feature]],
+            target_text,
+            ", ".join(uses.locations[feature][:5]) or "not found",
+        )
+    console().print(output)
+
+
+def _show_guarantee_changes(
+    current_app: Built, moved: Sequence[BuiltSubscriber], target: Broker, url: str, store: str | None
+) -> None:
+    """Show the guarantees that would differ on `target`.
+
+    `moved`: the subscribers as built there, if that has worked.
+    """
+    changes_by_handler: list[tuple[str, GuaranteeChanges]] = []
+    moved_by_location = {subscriber.declaration.where: subscriber for subscriber in moved}
+    for subscriber in current_app.declared():
+        moved_subscriber = moved_by_location.get(subscriber.declaration.where)
+        if subscriber.broker != "default" or subscriber.internal:
+            continue
+        if moved_subscriber is not None and moved_subscriber.broker != "default":
+            say(
+                f"{handler_of(subscriber)} would be kept in the store {moved_subscriber.broker!r}, and publish on "
+                f"{url}."
+            )
+            continue
+        if moved_subscriber is not None and moved_subscriber.subscription.source in moved_subscriber.tables.in_doubt:
+            say(f"{handler_of(subscriber)} would read its table in the store {store!r}, unless {url} has that table.")
+            continue
+        if moved_subscriber is not None:
+            target_guarantees = _guarantees_on(moved_subscriber, target, store)
+        elif isinstance(subscriber.declaration.source, str):
+            target_guarantees = _guarantees_without_build(subscriber, {**current_app.brokers, "default": target}, store)
+        else:
+            continue
+        current_guarantees = _guarantees_on(subscriber, current_app.brokers["default"], current_app.store)
+        changes_by_handler.append((handler_of(subscriber), _changed_guarantees(current_guarantees, target_guarantees)))
+    if unchanged := [handler for handler, changes in changes_by_handler if not changes]:
+        say(f"\nNothing would change for {', '.join(unchanged)}.")
+    for handlers, changes in group_by_handlers(changes_by_handler).items():
+        say(f"What would change for {', '.join(handlers)}", "bold")
+        output = table("", f"on {current_app.brokers['default'].describe()}", f"on {url}")
+        for change in changes:
+            output.add_row(*change)
+        console().print(output)
+
+
+def _guarantees_on(subscriber: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
+    """Return a subscriber's guarantees on a broker and that broker's peculiarities, without those that it does
+    not use.
+    """
+    guarantees = guarantees_of(subscriber, broker, store) | differences(broker, subscriber.subscription)
+    order = subscriber.declaration.ordered_by
+    if order is not None and order not in subscriber.capabilities.ordered_by:
+        guarantees["order"] = f"lost: messages of one {order} could overtake each other"
+    if subscriber.transaction.database is None:
+        del guarantees["transactions"]
+    return guarantees
+
+
+def _guarantees_without_build(
+    subscriber: BuiltSubscriber, brokers: Mapping[str, Broker], store: str | None
+) -> dict[str, str]:
+    """Like `_guarantees_on`, for an app that cannot be built there."""
+    target = brokers[subscriber.broker]
+    capabilities = target.capabilities_of(subscriber.subscription)
+    current_plan = subscriber.transaction
+    plan = plan_transaction(
+        subscriber.declaration,
+        current_plan.setting,
+        capabilities,
+        brokers,
+        store,
+        subscriber.using.middleware,
+        lambda _: current_plan.orm,
+    )
+    guarantees = _guarantees_on(
+        msgspec.structs.replace(subscriber, capabilities=capabilities, transaction=plan), target, store
+    )
+    is_possible = capabilities.transactions if plan.settles else target.offers(Transactions)
+    if plan.database == subscriber.broker and not is_possible:
+        guarantees["transactions"] = (
+            "lost: a crash between the handler's commit and the end of its message would do the work twice"
+        )
+    return guarantees
+
+
+def _changed_guarantees(current: Mapping[str, str], target: Mapping[str, str]) -> GuaranteeChanges:
+    """Return the subjects that differ, with their texts before and after the move.
+
+    Unknown guarantees may always differ, and one row stands for all of them.
+    """
+    subjects = [
+        subject
+        for subject, text in target.items()
+        if current.get(subject) != text and not _is_merely_unknown(subject, current, target)
+    ]
+    if OVERALL in current or OVERALL in target:
+        subjects = list(dict.fromkeys([OVERALL, *subjects]))
+        current = {OVERALL: _DECLARED_TEXT, **current}
+        target = {OVERALL: _DECLARED_TEXT, **target}
+    if not target["order"].startswith("lost"):  # it keeps the order that it asks for
+        subjects = [subject for subject in subjects if subject != "order"]
+    return tuple((subject, current.get(subject, "-"), target[subject]) for subject in subjects)
+
+
+def _is_merely_unknown(subject: str, current: Mapping[str, str], target: Mapping[str, str]) -> bool:
+    """Return whether a promise is unknown on one side, and has no exception on the other."""
+    sides = (current.get(subject, ""), target[subject])
+    return UNKNOWN in sides and not any(text.startswith("exception:") for text in sides)

@@ -1,0 +1,311 @@
+"""Polls the queues of one broker in the background, and keeps the results for the dashboard's pages.
+
+A reading is one poll of all the broker's queues. The base class `Watcher` starts and stops the polling. It is `watched`
+while it should poll, and `viewed` while a page is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from streamfw.broker import Connection, Subscription
+from streamfw.contracts.administration import Administration, Detail, Details, Retrying, RetryingMessage
+from streamfw.errors import BrokerError, BrokerUnavailable, Unsupported
+from streamfw.observe.depths import Depth, Place, read_depths, require_data
+from streamfw.observe.http.activity import SubscriberActivity
+from streamfw.observe.promises import unknown_guarantees
+from streamfw.observe.stored_reports import StoredReport, read_stored_reports
+from streamfw.observe.unstarted import BlockedByKey, read_blocked_by_key, with_unstarted
+
+from .history import History
+from .process_watcher import ProcessWatcher
+from .service import QueueKey, Service
+from .watcher import Watcher, describe_error
+
+UNRESPONSIVE_SECONDS: Final = 10.0  # until a broker counts as unresponsive
+_READ_TIMEOUT_SECONDS: Final = 120.0  # for one reading of the queues
+_LIST_TIMEOUT_SECONDS: Final = 3.0  # for reading the reports of processes
+_DETAILS_INTERVAL_SECONDS: Final = 10.0
+_CHEAP_TO_COUNT: Final = 10_000  # waiting messages
+MAX_RETRIES_PER_QUEUE: Final = 50  # that are read
+_MAX_QUEUES_INSPECTED: Final = 20  # queues whose retries and claims are read
+_TREND_SECONDS: Final = 60.0  # over which a trend is taken
+
+
+class DepthPoint(NamedTuple):
+    """One reading of a queue. `waiting`: its `Depth.backlog`."""
+
+    at: float
+    waiting: int | None
+    oldest: float | None
+
+    def peak(self, later: DepthPoint) -> DepthPoint:
+        """Return the larger values of both."""
+        oldest = later.oldest if self.oldest is None else max(self.oldest, later.oldest or 0.0)
+        return DepthPoint(later.at, max(self.waiting or 0, later.waiting or 0), oldest)
+
+
+class WatchedQueue:
+    """The last status of a queue, and the `history` of its readings. `points`: the recent ones. `retries`: those
+    that its broker lists, without bodies."""
+
+    def __init__(self, key: QueueKey, depth: Depth) -> None:
+        self.key = key
+        self.depth = depth
+        self.retries: Sequence[RetryingMessage] = ()
+        self.behind_keys = BlockedByKey()
+        self.history = History(DepthPoint.peak)
+        self.points = self.history.recent
+
+    def add(self, at: float, depth: Depth) -> None:
+        """Record a reading."""
+        self.depth = depth
+        self.history.add(DepthPoint(at, depth.backlog, depth.oldest))
+
+    @property
+    def recent(self) -> list[DepthPoint]:
+        """The readings that cover the last minute, the latest first."""
+        points: list[DepthPoint] = []
+        for point in reversed(self.points):
+            points.append(point)
+            if point.at <= points[0].at - _TREND_SECONDS:
+                break
+        return points
+
+    @property
+    def trend(self) -> float | None:
+        """The change of the waiting messages per minute. None before the second reading."""
+        if len(recent := self.recent) < 2 or recent[0].at == recent[-1].at:
+            return None
+        return ((recent[0].waiting or 0) - (recent[-1].waiting or 0)) * 60 / (recent[0].at - recent[-1].at)
+
+
+class BrokerWatcher(Watcher):
+    """Polls one broker, and holds its last reading.
+
+    - `error`: why the last attempt failed. `unlisted`: why the broker cannot list its queues.
+    - `read_at`: the time of the last reading. `asked_at`: when the current one began. `rest`: seconds between two.
+    - `unknown_guarantees`: sentences that say why its guarantees are unknown, if they are.
+    - `place`: the broker with the app's subscriptions. `name`: its name in the app. `url`: its address, for people.
+    - `queues`: those of the last reading. `details`: the further tables that the broker supplies.
+    """
+
+    def __init__(
+        self, service: Service, place: Place, interval: float, processes: ProcessWatcher | None = None
+    ) -> None:
+        super().__init__(interval)
+        self._processes = processes
+        self._service = service
+        self.place = place
+        self.name = place.broker_name
+        self.url = place.broker.describe()
+        self.unknown_guarantees = unknown_guarantees(place.broker, place.subscriptions)
+        self.queues: dict[QueueKey, WatchedQueue] = {}
+        self.details: Sequence[Detail] = ()
+        self.error: str | None = None
+        self.unlisted: str | None = None
+        self.read_at: float | None = None
+        self.asked_at: float | None = None
+        self.rest = interval
+        self._next_read_at = 0.0  # monotonic time
+        self._next_details_at = 0.0  # monotonic time
+        self._request_lock = asyncio.Lock()  # held by the request that uses `_request_connection`
+        self._request_stack = AsyncExitStack()  # closes `_request_connection`
+        self._request_connection: Connection | None = None  # the second connection, opened by the first request
+
+    @asynccontextmanager
+    async def lend_connection(self) -> AsyncIterator[Connection]:
+        """Lend a second connection to a request, so that it does not wait behind a long reading. One request at a time,
+        because RabbitMQ hides the letters that another one is listing."""
+        self.record_viewer()
+        async with self._request_lock:
+            try:
+                self._request_connection = self._request_connection or await self._request_stack.enter_async_context(
+                    self._connected()
+                )
+                yield self._request_connection
+            except BaseException:
+                await self._close_request_connection()
+                raise
+
+    async def _close_request_connection(self) -> None:
+        self._request_connection = None
+        with suppress(BrokerError, OSError):
+            await self._request_stack.aclose()
+
+    async def close(self) -> None:
+        """Stop reading, and disconnect."""
+        await super().close()
+        await self._close_request_connection()
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[Connection]:
+        app = self._service.app
+        if self.place.broker.process_local and app is not None and not app.snapshot().started:
+            raise Unsupported("its messages live in the process of the app: mount the dashboard there to see them")
+        require_data(self.place.broker)
+        async with AsyncExitStack() as stack:
+            async with asyncio.timeout(UNRESPONSIVE_SECONDS):
+                connection = await stack.enter_async_context(self.place.broker.connect())
+            yield connection
+
+    async def _run(self) -> None:
+        # The last reading may be days old, and must not pass for the present.
+        self.queues = {}
+        self.details = ()
+        self._record_process_reports(())
+        self.read_at = None
+        self.error = None
+        self.unlisted = None
+        self._next_read_at = 0.0
+        self._next_details_at = 0.0
+        while self.watched:
+            try:
+                async with self._connected() as connection:
+                    await self._poll(connection)
+            except Exception as error:
+                self._record_failure(error)
+            if self.watched:
+                await self._wait_for_next_reading()
+            async with self._request_lock:
+                await self._close_request_connection()
+
+    def _record_failure(self, error: Exception) -> None:
+        reason = describe_error(error)
+        self._record_process_reports(())
+        self.error, self.unlisted = (None, reason) if isinstance(error, Unsupported) else (reason, None)
+
+    async def _poll(self, connection: Connection) -> None:
+        """Take readings until the broker is unreachable or no longer watched.
+
+        In between, only check that it replies.
+        """
+        if isinstance(connection, Administration):
+            connection.allow_estimates()
+        is_hurried = self.error is not None
+        while self.watched:
+            if not self.viewed and not self._request_lock.locked():
+                async with self._request_lock:
+                    await self._close_request_connection()
+            await self._read_process_reports(connection)
+            if is_hurried or time.monotonic() >= self._next_read_at:
+                await self._take_reading(connection)
+                if self.error is None:
+                    is_hurried = await self._wait_for_next_reading()
+                    continue
+            try:
+                async with asyncio.timeout(UNRESPONSIVE_SECONDS):
+                    health = await connection.check()
+                if not health.ok:
+                    raise BrokerUnavailable(health.detail)
+            except Exception as error:  # recorded here, because closing a dead connection may take long
+                self._record_failure(error)
+                return
+            is_hurried = await self._wait_for_next_reading()
+
+    async def _read_process_reports(self, connection: Connection) -> None:
+        """Read the reports of the processes.
+
+        That is cheap, so it goes on during the cooldown after counting large queues.
+        """
+        app = None if self._service.app is None else self._service.app.settings.name
+        listed: Sequence[StoredReport] = ()
+        with suppress(BrokerError, TimeoutError):  # perhaps a missing table or right; the queues report an outage
+            async with asyncio.timeout(_LIST_TIMEOUT_SECONDS):
+                listed = await read_stored_reports(connection, app, self.name)
+        self._record_process_reports(listed)
+
+    def _record_process_reports(self, listed: Sequence[StoredReport]) -> None:
+        if self._processes is not None:
+            self._processes.record_listed(self.name, listed)
+
+    async def _take_reading(self, connection: Connection) -> None:
+        """Read the depths, and while a page is open the retries and details. Then set the time of the next reading."""
+        started_at = time.monotonic()
+        self.asked_at = time.time()
+        is_first = self.read_at is None
+        if self._processes is not None:
+            self.place.reported = {flow.queue.name for flow in self._processes.rates.flows}
+        try:
+            async with asyncio.timeout(_READ_TIMEOUT_SECONDS):
+                depths = await read_depths(connection, self.place, self._service.app is not None)
+                self._record_reading(self.asked_at, depths, await self._read_behind_keys(connection, depths))
+                if self.viewed and isinstance(connection, Retrying):
+                    await self._read_retries(connection)
+                if started_at >= self._next_details_at and (self.viewed or is_first):
+                    await self._read_details(connection)
+                    self._next_details_at = started_at + _DETAILS_INTERVAL_SECONDS
+        except Exception as error:
+            self._record_failure(error)
+        finally:
+            self.asked_at = None
+        # A first reading of few messages is slow only from imports or a busy machine, and must not stop the charts.
+        is_cheap = (
+            is_first
+            and self.read_at is not None
+            and sum(queue.depth.waiting or 0 for queue in self.queues.values()) < _CHEAP_TO_COUNT
+        )
+        cooldown = 0.0 if is_cheap else self._pace.cooldown_after(time.monotonic() - started_at)
+        self.rest = max(self.interval, cooldown)
+        self._next_read_at = time.monotonic() + cooldown
+
+    async def _read_behind_keys(self, connection: Connection, depths: Sequence[Depth]) -> dict[QueueKey, BlockedByKey]:
+        """Read the claims of the queues with the most messages in work, unless a process reports on them."""
+        by_queue = {}
+        for depth in sorted(depths, key=lambda depth: -(depth.in_work or 0))[:_MAX_QUEUES_INSPECTED]:
+            key = QueueKey(self.name, depth.name, depth.group)
+            if not self._processes_of(key):
+                by_queue[key] = await read_blocked_by_key(connection, depth, self.subscription_of(key))
+        return by_queue
+
+    def _processes_of(self, key: QueueKey) -> Sequence[SubscriberActivity]:
+        return () if self._processes is None else self._processes.rates.processes_of(key)
+
+    def _record_reading(
+        self, at: float, depths: Sequence[Depth], behind_keys: Mapping[QueueKey, BlockedByKey] | None = None
+    ) -> None:
+        self.read_at = at
+        self.error = None
+        self.unlisted = None
+        previous_queues = self.queues
+        self.queues = {}
+        for depth in depths:
+            key = QueueKey(self.name, depth.name, depth.group)
+            queue = previous_queues.get(key) or WatchedQueue(key, depth)
+            self.queues[key] = queue
+            queue.behind_keys = (behind_keys or {}).get(key, BlockedByKey())
+            queue.add(at, with_unstarted(depth, queue.retries, self._processes_of(key), queue.behind_keys))
+
+    def subscription_of(self, key: QueueKey) -> Subscription:
+        """Return the app's subscription to a queue, or a plain one."""
+        declared = (
+            subscription
+            for subscription in self.place.subscriptions
+            if (subscription.name, subscription.group) == key[1:]
+        )
+        return next(declared, None) or Subscription(key.name, key.group)
+
+    async def _read_retries(self, connection: Retrying) -> None:
+        """Read the retries of the queues that may have some, those with the oldest messages first."""
+        queues = [queue for queue in self.queues.values() if queue.key.group and not queue.depth.dead_letters]
+        candidates = [queue for queue in queues if queue.depth.delayed != 0 or queue.depth.in_work != 0]
+        candidates.sort(key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.delayed or 0)))
+        by_queue: dict[QueueKey, Sequence[RetryingMessage]] = {}
+        for queue in candidates[:_MAX_QUEUES_INSPECTED]:
+            retries = await connection.retries(self.subscription_of(queue.key), MAX_RETRIES_PER_QUEUE)
+            by_queue[queue.key] = [msgspec.structs.replace(retry, body=b"") for retry in retries]
+        for queue in queues:
+            queue.retries = by_queue.get(queue.key, ())
+
+    async def _read_details(self, connection: Connection) -> None:
+        try:
+            self.details = await connection.details(self.place.subscriptions) if isinstance(connection, Details) else ()
+        except BrokerError as error:  # perhaps a missing right; the queues are still known
+            problem = f"The details of {self.url} cannot be read", str(error)
+            self.details = [Detail(title="Details", columns=(), rows=(), problems=[problem])]

@@ -1,0 +1,109 @@
+"""Discards one message, or makes it a dead letter: the confirmation, and the change."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+from starlette.datastructures import QueryParams
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from streamfw.broker import Subscription
+from streamfw.contracts.administration import Discarding
+from streamfw.discarding import discard, refusal
+from streamfw.errors import Unsupported
+from streamfw.observe.findings import as_sentence
+from streamfw.observe.outbox_queues import outbox_wait
+
+from .broker_watcher import BrokerWatcher, WatchedQueue
+from .problems import retries_of
+from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
+from .service import QueueKey
+from .site import WAIT_AFTER_CHANGE_SECONDS, Site
+
+logger = logging.getLogger("streamfw")
+
+
+def can_discard(broker: BrokerWatcher, key: QueueKey) -> bool:
+    """Return whether the pages offer it. The messages of an outbox are committed events, so they stay."""
+    queue = broker.queues.get(key)
+    if queue is None or queue.depth.dead_letters:
+        return False
+    return broker.place.broker.offers(Discarding) and outbox_wait(key.name) is None
+
+
+async def message(site: Site, request: Request) -> Response:
+    """Render the confirmation page: the message, its broker, and what can be done with it."""
+    query = request.query_params
+    broker, queue = await _require_queue(site, query)
+    subscription = _subscription_with_dead_letter(broker, queue.key)
+    id = query.get("id", "")
+    flows = [flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == queue.key]
+    retry = next((candidate for candidate in retries_of(queue, flows) if candidate.message_id == id), None)
+    async with request_connection(broker) as connection:
+        discard_refusal = refusal(connection, subscription, one=True)
+        dead_letter_refusal = refusal(connection, subscription, dead_letter=True)
+    if discard_refusal is not None:
+        raise HTTPException(409, as_sentence(discard_refusal))
+    letters_at = subscription.listed_at if dead_letter_refusal is None else None
+    is_handled = letters_at not in (None, subscription.dead_letter)
+    letter_values = {"letters_at": letters_at, "letter_is_handled": is_handled}
+    return site.page(request, "message", broker=broker, key=queue.key, id=id, retry=retry, **letter_values)
+
+
+async def discard_message(site: Site, request: Request, form: QueryParams, *, dead_letter: bool) -> Response:
+    """Discard the message or make it a dead letter, as confirmed.
+
+    The form for a message that waits for its retry has `force`, because a worker may hold that message meanwhile.
+    """
+    broker, queue = await _require_queue(site, form)
+    if form.get("url") != broker.url:
+        raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
+    key = queue.key
+    id = form.get("id", "")
+    force = "force" in form
+    subscription = _subscription_with_dead_letter(broker, key)
+    app = site.service.app
+    built = None if app is None else app.build()
+    try:
+        async with request_connection(broker) as connection:
+            try:
+                removed = await discard(connection, subscription, id, dead_letter=dead_letter, built=built, force=force)
+            except Unsupported as error:
+                raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
+    finally:
+        broker.hurry()
+    if not removed.count:
+        reason = "A worker has this message." if removed.claimed else "This message no longer waits."
+        raise HTTPException(409, " ".join([reason, *removed.notes, "Nothing was changed."]))
+    verb = "made a dead letter" if dead_letter else "discarded"
+    logger.info("dashboard: message %r of group %r of %r on %s was %s", id, key.group, key.name, broker.url, verb)
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
+    letters_at = subscription.listed_at if dead_letter else None
+    return site.page(request, "discarded", key=key, id=id, verb=verb, removed=removed, letters_at=letters_at)
+
+
+async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, WatchedQueue]:
+    """Return the broker and queue that a request names. Refuses a queue that is not shown, or allows no discarding."""
+    broker = site.broker(values)
+    key = site.key(values)
+    broker.record_viewer()
+    await broker.wait_for_reading(BROKER_TIMEOUT_SECONDS)
+    if key not in broker.queues:
+        raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
+    if not can_discard(broker, key):
+        reason = "It is an outbox or has dead letters, or its broker cannot do that."
+        raise HTTPException(409, f"The dashboard discards no message of {key.name!r}. {reason}")
+    if not values.get("id"):
+        raise HTTPException(400, "The id of a message is needed.")
+    return broker, broker.queues[key]
+
+
+def _subscription_with_dead_letter(broker: BrokerWatcher, key: QueueKey) -> Subscription:
+    """Return the app's subscription to a queue. Without one, return one whose dead letters go to the usual name."""
+    subscription = broker.subscription_of(key)
+    if subscription in broker.place.subscriptions:
+        return subscription
+    return Subscription(key.name, key.group, dead_letter=f"{key.name}.dead")

@@ -1,0 +1,238 @@
+"""Turns ``on_dead_letter=`` into a second subscriber, the *dead-letter handler*.
+
+    orders --(group billing fails)--> on-dead-letter.billing.orders --(dead-letter handler)--> orders.dead
+
+The *main* subscriber is the one that has the option. The first step is its ordinary dead letter, to a queue that only
+this group reads. The dead-letter handler runs under an inbox. However it ends, also as a duplicate, the settler then
+makes a dead letter again, which keeps the first error and origin; see `dead_letter_headers`. So the handler's
+transaction must not settle the message.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from typing import Final, cast, get_args, get_origin
+
+import msgspec
+
+from streamfw.broker import Broker, Connection
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
+from streamfw.component import UsingSubscriber
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.engine.assembly.built_app import BuiltSubscriber
+from streamfw.engine.assembly.findings import Findings
+from streamfw.engine.assembly.resources.store import StoreSetup
+from streamfw.inbox import Inbox
+from streamfw.inbox.committed import unless_marked, unless_stamped
+from streamfw.inbox.inbox import transactional_inboxes
+from streamfw.message import ON_DEAD_LETTER, Message
+from streamfw.outbox.tracked import Tracked
+from streamfw.outcome import Ack, DeadLetter, Drop, ErrorRule, Retry
+from streamfw.outcome.verdicts import Options, is_broker_trouble, is_catch_all, rule_for
+from streamfw.util.functions import function_of
+from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.middleware import Middleware
+
+# A crash uses up an attempt. That must not lose the call, such as a refund, for a subscriber with ``attempts=1``.
+_MIN_ATTEMPTS: Final = 5
+# The options of `QueueTable` that name the columns which may differ between two dead letters of the same row.
+_VOLATILE_COLUMN_OPTIONS: Final = ("attempts", "due", "leased_until", "error", "status", "done", "headers", "created")
+
+
+def dead_letter_handler_queue(declaration: Declaration, group: str) -> str | None:
+    """Return the queue in which a subscriber's dead letters wait for their handler, or None if they have none.
+
+    Brokers store this name, so its form must not change.
+    """
+    if declaration.on_dead_letter is None or declaration.dead_letter is None:
+        return None
+    safe_group = re.sub(r"[^A-Za-z0-9_-]", "-", group)
+    if safe_group != group:
+        safe_group += f"-{_digest(ascii(group).encode())}"
+    return f"{ON_DEAD_LETTER}{safe_group}.{declaration.name}"
+
+
+def declare_dead_letter_handler(
+    declaration: Declaration, group: str, database: str | None = None
+) -> Declaration | None:
+    """Return the declaration of a subscriber's dead-letter handler, still without middleware, or None if it has none.
+
+    `database` is that of the subscriber's transaction.
+    """
+    name = dead_letter_handler_queue(declaration, group)
+    if name is None or declaration.on_dead_letter is None:
+        return None
+    return Declaration(
+        handler=declaration.on_dead_letter,
+        source=name,
+        broker=declaration.broker,
+        group=group,
+        attempts=max(declaration.attempts or 0, _MIN_ATTEMPTS),
+        backoff=declaration.backoff,
+        on_error=_uncounted_retries(declaration.on_error),
+        dead_letter=declaration.listed_at,
+        timeout=declaration.timeout,
+        codec=ROW_CODEC if _delivers_whole_rows(declaration.source) else declaration.codec,
+        dependencies=declaration.dependencies if declaration.batch is None else (),
+        transactional=database or False,
+        task_per_message=declaration.task_per_message,
+        durations=declaration.durations,
+        letters_of=declaration,
+        template=declaration.template,
+    )
+
+
+def _uncounted_retries(rules: Mapping[type[BaseException], ErrorRule]) -> dict[type[BaseException], ErrorRule]:
+    """Return the ``on_error=`` rules by which a dead-letter handler outlasts the same outages as its main subscriber.
+
+    Only uncounted retries for particular errors are inherited. A catch-all or a function could retry a bug in the
+    dead-letter handler for ever, and its dead letter would never be listed.
+    """
+    options = Options(rules=tuple(rules.items()))
+    inherited = {
+        error_type: rule
+        for error_type, rule in rules.items()
+        if isinstance(rule, Retry) and not rule.counted and not is_catch_all(error_type)
+    }
+
+    def if_first_match(error: BaseException) -> Retry:
+        """Return the inherited rule only if it is also the first of the main subscriber's rules that matches."""
+        first_match, _ = rule_for(options, error)
+        if first_match is not None and first_match[0] in inherited:
+            return inherited[first_match[0]]
+        return Retry(counted=not is_broker_trouble(error))  # as without a rule
+
+    return dict.fromkeys(inherited, if_first_match)
+
+
+def with_inherited_middleware(
+    declaration: Declaration,
+    main: BuiltSubscriber,
+    brokers: Mapping[str, Broker],
+    store: StoreSetup,
+    findings: Findings,
+) -> Declaration | None:
+    """Return a dead-letter handler with the middleware of its main subscriber, and with an inbox.
+
+    Return None if a mistake was reported.
+    """
+    database = main.transaction.database
+    middleware = cast("Sequence[Middleware]", main.using.middleware)
+    layers = [layer for layer in middleware if _is_inheritable(layer, main.declaration)]
+    has_inbox = any(isinstance(layer, Inbox) and database in (None, layer.store) for layer in layers)
+    if not has_inbox:
+        inbox_store = database or store.name or declaration.broker
+        problem = "no inbox can remember its calls, so it would run again for a copy or a requeued message"
+        if brokers[inbox_store].offers(MarkStore):
+            inbox = Inbox(inbox_store, key=partial(_inbox_key, main.declaration.source), per_name=True)
+            layers.insert(0, store.add_inbox(inbox))
+        elif database is None:
+            findings.warn(f"{main.declaration.where}: on_dead_letter: {problem}{SET_STORE_HINT}")
+        else:
+            findings.add_for_subscriber(main.declaration, f"on_dead_letter: {problem}{SET_STORE_HINT}")
+            return None
+    return msgspec.structs.replace(declaration, middleware=layers)
+
+
+def with_commit_checks(
+    layers: Sequence[Middleware],
+    using: UsingSubscriber,
+    main: BuiltSubscriber,
+    connection: Callable[[str], Connection],
+) -> list[Middleware]:
+    """Return the layers of a dead-letter handler, with checks that skip a message which the main subscriber has
+    committed.
+
+    There is one check for each mark that the main subscriber's transaction writes. A check stands just outside of its
+    inbox, because middleware further out may prepare the message for the `key`. An inbox that `_is_inheritable` leaves
+    out is checked too: it has marked only keys, and never the id of a row.
+    """
+    with_checks = list(layers)
+    if main.transaction.deduplication == "stamps":
+        with_checks.insert(0, unless_stamped(lambda: MarkStore.of(connection(main.broker)).marks(), main.subscription))
+    for inbox in reversed(transactional_inboxes(main.using)):
+        if (mode := inbox._mode_for(main.using)) is not None:
+            index = using.middleware.index(inbox) if inbox in using.middleware else len(with_checks)
+            with_checks.insert(index, unless_marked(mode, main.subscription))
+    return with_checks
+
+
+def _is_inheritable(layer: Middleware, main: Declaration) -> bool:
+    """Return whether a layer of the main subscriber also works for its dead-letter handler."""
+    if isinstance(layer, Inbox):  # It would trust the id of a row, which a later row may get too.
+        return not isinstance(main.source, QueueTable) or main.source.message_id is not None
+    takes_batches = main.batch is not None and layer in main.middleware
+    return not takes_batches and not isinstance(layer, Tracked)
+
+
+def _inbox_key(source: object, letter: Message) -> str:
+    """Return the key by which the added inbox recognizes a dead letter: its id, and a digest of its body.
+
+    For a subscriber without an inbox, two bodies with one id are two messages, and each needs its call.
+    """
+    if not letter.message_id:
+        return ""
+    body = letter.body
+    if _delivers_whole_rows(source) and body:
+        volatile_columns = {getattr(source, option) for option in _VOLATILE_COLUMN_OPTIONS}
+        row = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+        body = msgspec.json.encode({column: row[column] for column in sorted(row.keys() - volatile_columns)})
+    return f"{letter.message_id}#{_digest(body)}"
+
+
+def _delivers_whole_rows(source: object) -> bool:
+    return isinstance(source, QueueTable) and source.payload is None
+
+
+def _digest(data: bytes) -> str:
+    return blake2b(data, digest_size=8).hexdigest()
+
+
+def batch_mistakes(main: BuiltSubscriber, dead_letter_handler: BuiltSubscriber) -> Iterator[str]:
+    """Yield a mistake if a dead-letter handler takes the batch of its main subscriber.
+
+    It could decode no dead letter.
+    """
+    body = dead_letter_handler.compiled.body
+    takes_list = get_origin(body) in (list, Sequence) and get_args(body) == (main.compiled.body,)
+    if main.declaration.batch is not None and takes_list:
+        yield "on_dead_letter gets one message at a time, also from a batch: take one body instead of a list"
+
+
+def dead_letter_handler_warnings(declaration: Declaration) -> Iterator[str]:
+    """Warn of the options with which a failing message never reaches ``on_dead_letter=``."""
+    if declaration.on_dead_letter is None:
+        return
+    never_called = f"{declaration.where}: on_dead_letter is never called for a failing handler, because"
+    has_deadline = declaration.max_age is not None and declaration.expired is DeadLetter
+    if declaration.dead_letter is None:
+        yield f"{never_called} dead_letter=None discards the message: remove that option"
+    elif any(map(_may_dead_letter, declaration.on_error.values())) or _code_mentions_dead_letter(declaration):
+        return
+    elif _never_dead_letters(declaration.on_error.get(Exception, declaration.on_error.get(BaseException))):
+        yield f"{never_called} on_error gives every error another outcome: narrow that rule"
+    elif declaration.attempts is None and not has_deadline:
+        yield f"{never_called} the message is retried for ever: set attempts="
+
+
+def _outcome_class(rule: ErrorRule | None) -> type:
+    return rule if isinstance(rule, type) else type(rule)
+
+
+def _may_dead_letter(rule: ErrorRule) -> bool:
+    return not issubclass(_outcome_class(rule), Ack | Drop | Retry)
+
+
+def _never_dead_letters(rule: ErrorRule | None) -> bool:
+    return issubclass(_outcome_class(rule), Ack | Drop) or (isinstance(rule, Retry) and not rule.counted)
+
+
+def _code_mentions_dead_letter(declaration: Declaration) -> bool:
+    """Return whether the code of a handler names `DeadLetter` or `Reject`, and so may make dead letters itself."""
+    codes = [getattr(function_of(case.handler), "__code__", None) for case in declaration.per_handler()]
+    return any(code and {"DeadLetter", "Reject"}.intersection(code.co_names) for code in codes)

@@ -1,0 +1,40 @@
+"""Turns periodic work into an ordinary subscriber of the queue into which its schedule fires."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from streamfw.broker import Broker
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
+from streamfw.codec import JsonCodec
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.engine.assembly.selection import short_name
+from streamfw.features.scheduling.schedule import Schedule
+from streamfw.features.scheduling.scheduler import ScheduleEntry
+from streamfw.vocabulary.declaration import Declaration
+
+
+def with_queue_name(declaration: Declaration, schedule: Schedule, group: str) -> ScheduleEntry:
+    """Return a handler's schedule together with the name of its queue."""
+    return ScheduleEntry(
+        f"schedule.{group}.{schedule.identity or short_name(declaration)}",
+        declaration.broker,
+        schedule,
+        declaration.handler,
+    )
+
+
+def as_subscriber(declaration: Declaration, schedule: Schedule, queue: str) -> Declaration:
+    """Return the declaration as a subscriber of `queue`. The scheduler publishes JSON, whatever codec the app has."""
+    return msgspec.structs.replace(declaration, source=queue, schedule=schedule.name, codec=JsonCodec())
+
+
+def schedule_mistakes(schedule: Schedule, broker: str, brokers: Mapping[str, Broker]) -> Iterator[str]:
+    """Yield the mistakes in a schedule, and in the choice of the broker that is to store it."""
+    yield from schedule.mistakes()
+    if broker in brokers and not brokers[broker].offers(ScheduleStore):
+        stores = [name for name, candidate in brokers.items() if candidate.offers(ScheduleStore)]
+        here = f" (here: {', '.join(stores)})" if stores else ""
+        yield f"broker {broker!r} stores no schedules: name one that does with broker={here}{SET_STORE_HINT}"

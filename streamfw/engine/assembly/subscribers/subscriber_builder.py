@@ -1,0 +1,474 @@
+"""Builds each subscriber: decides its transaction and its limits, checks it against its broker, and wraps its call.
+
+`AppBuilder` calls it for each declaration that runs in this process. One declaration may give two subscribers, because
+the function in ``on_dead_letter=`` becomes a subscriber of its own, the *dead-letter handler*. A subscriber to a
+`Template` is built once, as a *model* that is never opened. Its subscriptions are made from the model while the app
+runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+
+from streamfw.broker import Broker, Capabilities, Subscription
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.codec import JsonCodec
+from streamfw.component import UsingSubscriber
+from streamfw.contracts.store_backed import StoreBackedSource
+from streamfw.engine.assembly.built_app import BuiltSubscriber, BuiltTemplate, OmittedSubscriber
+from streamfw.engine.assembly.calls.body_decoding import SourceDecoderLookup
+from streamfw.engine.assembly.calls.switch_dispatch import SwitchDispatcher, TypeReader
+from streamfw.engine.assembly.checks.capabilities import capability_warnings, unsupported_options
+from streamfw.engine.assembly.checks.declaration_checks import option_mistakes
+from streamfw.engine.assembly.checks.handler_warnings import handler_warnings
+from streamfw.engine.assembly.checks.source_advice import wildcard_warnings, with_source_advice, with_wildcard_advice
+from streamfw.engine.assembly.checks.switch_checks import check_switch
+from streamfw.engine.assembly.compiled import Compiled, Handler
+from streamfw.engine.assembly.findings import Findings
+from streamfw.engine.assembly.resources.brokers import system_of
+from streamfw.engine.assembly.resources.components import without_repeated_inboxes
+from streamfw.engine.assembly.resources.jobs import is_finished_type
+from streamfw.engine.assembly.resources.services import Services
+from streamfw.engine.assembly.selection import SubscriberSelection, short_name
+from streamfw.engine.assembly.transaction_plan import TransactionPlan, plan_transaction, requested_database
+from streamfw.features.limits.limit_setup import LimitSetup, find_shared_limits
+from streamfw.features.limits.limiter import Limiter
+from streamfw.features.limits.worker_quota import WorkerQuota
+from streamfw.features.scheduling.schedule import Schedule
+from streamfw.features.scheduling.scheduler import ScheduleEntry
+from streamfw.observe.logs import SubscriberLog
+from streamfw.observe.promises import standing_of
+from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.middleware import Call, Middleware
+from streamfw.vocabulary.template import Template
+
+from .broadcasts import adjust_for_broadcast, applicable_middleware
+from .dead_letter_handlers import (
+    batch_mistakes,
+    dead_letter_handler_warnings,
+    declare_dead_letter_handler,
+    with_inherited_middleware,
+)
+from .delivery_warnings import watches_of
+from .handlers import HandlerCompiler
+from .layers import build_layers
+from .schedules import as_subscriber, schedule_mistakes, with_queue_name
+from .subscriptions import SubscriptionDraft
+from .templates import model_mistakes, sample_subscription, with_values
+
+
+class _ResolvedSubscriber(NamedTuple):
+    """A subscriber whose transaction and limits are decided. `capabilities` are those of its source."""
+
+    declaration: Declaration
+    subscription: Subscription
+    capabilities: Capabilities
+    transaction: TransactionPlan
+    limits: LimitSetup
+    limiter: Limiter | None
+
+
+class _HandlerCalls(NamedTuple):
+    """The innermost call of each handler of a subscriber.
+
+    `read_type` reads a message's type for a switch, and is otherwise None.
+    """
+
+    calls: Sequence[Call]
+    read_type: TypeReader | None
+
+
+class SubscriberBuilder:
+    """Builds the subscribers of one app. `schedules` collects the schedule of each periodic handler that it builds."""
+
+    def __init__(
+        self, services: Services, selection: SubscriberSelection, handlers: HandlerCompiler, findings: Findings
+    ) -> None:
+        self._services = services
+        self._selection = selection
+        self._handlers = handlers
+        self._findings = findings
+        self._shared_limits = find_shared_limits(
+            services.declared,
+            services.brokers,
+            services.app.connection,
+            app_name=services.app.settings.name,
+            app_store=services.app.settings.store,
+            warn=findings.warn,
+        )
+        # By broker and queue: the `where` and the subscription of the first subscriber that reads it.
+        self._first_subscribers: dict[tuple[str, Hashable], tuple[str, Subscription]] = {}
+        self.schedules: list[ScheduleEntry] = []
+        # By the `id` of a model: the calls and the quota of workers that its subscriptions share.
+        self._shared_by_model: dict[int, tuple[_HandlerCalls, WorkerQuota]] = {}
+
+    def build(self, main_declaration: Declaration) -> Iterator[BuiltSubscriber]:
+        """Yield the subscriber, and then the one for its ``on_dead_letter=``. One with mistakes is left out."""
+        built = self._build_one(main_declaration)
+        if built is None:
+            return
+        yield built
+        declaration = declare_dead_letter_handler(
+            built.declaration, built.subscription.group, built.transaction.database
+        )
+        if declaration is not None:
+            declaration = with_inherited_middleware(
+                declaration, built, self._services.brokers, self._services.store, self._findings
+            )
+        if declaration is not None and (dead_letter_handler := self._build_one(declaration, built)) is not None:
+            self._findings.add_for_subscriber(declaration, *batch_mistakes(built, dead_letter_handler))
+            yield dead_letter_handler
+
+    def _build_one(
+        self, original: Declaration, main_subscriber: BuiltSubscriber | None = None
+    ) -> BuiltSubscriber | None:
+        """Return the subscriber, ready to be opened.
+
+        If it has mistakes, report all of them and return None. For a dead-letter handler, `main_subscriber` is the
+        subscriber that names it.
+        """
+        services = self._services
+        findings = self._findings
+        errors_before = len(findings.errors)
+        declaration = self._selection.configure_and_check(original)
+        database = requested_database(declaration, self._selection.transactional_setting(declaration))
+        if declaration.switch is not None:
+            check_switch(declaration, declaration.switch, database is not None, findings)
+        if isinstance(declaration.source, Schedule):
+            findings.add_for_subscriber(
+                declaration, *schedule_mistakes(declaration.source, declaration.broker, services.brokers)
+            )
+            findings.warn(*(f"{declaration.where}: {text}" for text in declaration.source.warnings()))
+            self.schedules.append(self.schedule_of(declaration, declaration.source))
+            declaration = as_subscriber(declaration, declaration.source, self.schedules[-1].name)
+        broker = self._broker_of(declaration)
+        if broker is None or len(findings.errors) > errors_before:
+            self._handlers.check_signature(declaration, database)
+            return None
+        declaration, broker = adjust_for_broadcast(declaration, database is not None, broker, findings)
+        resolved = self._resolve(declaration, broker)
+        declaration = resolved.declaration
+        transaction = resolved.transaction
+        subscription_to_check = (
+            sample_subscription(resolved.subscription) if declaration.template else resolved.subscription
+        )
+        findings.add_for_subscriber(
+            declaration,
+            *unsupported_options(declaration, transaction, resolved.capabilities, broker),
+            *resolved.limits.mistakes(),
+            *services.transactions.store_mistakes(declaration, transaction),
+            *with_wildcard_advice(
+                declaration, broker, with_source_advice(declaration.source, broker.mistakes(subscription_to_check))
+            ),
+        )
+        decoder = partial(_decoder_of_source, broker, resolved.subscription)
+        read_type = self._handlers.type_reader_of(declaration, decoder)
+        handlers = list(self._compile_handlers(declaration, transaction, decoder))
+        if len(findings.errors) > errors_before:
+            return None
+        findings.warn(*_option_warnings(declaration, transaction), *dead_letter_handler_warnings(declaration))
+        findings.warn(*(text for handler in handlers for text in handler_warnings(*handler, transaction)))
+        for warning in capability_warnings(broker, resolved.capabilities):
+            if warning not in findings.warnings:  # once for all subscribers of the broker
+                findings.warn(warning)
+        if declaration.handler not in services.relays and declaration.letters_of is None:
+            findings.warn(*wildcard_warnings(declaration, broker))
+        calls = _HandlerCalls(
+            [self._handlers.make_call(*handler, transaction.database) for handler in handlers], read_type
+        )
+        built = self._assemble(resolved, handlers, calls, main_subscriber)
+        if declaration.template is not None:
+            findings.add_for_subscriber(declaration, *model_mistakes(built, declaration.template, services))
+            self._shared_by_model[id(built)] = calls, WorkerQuota(declaration.workers)
+        return built
+
+    def build_template(
+        self, declaration: Declaration, template: Template, models: list[BuiltSubscriber]
+    ) -> BuiltTemplate:
+        """Return a template with the `models` that `build` has made of it."""
+        return BuiltTemplate(
+            declaration=declaration,
+            template=template,
+            models=models,
+            fill=partial(self._fill_template, models),
+            describe=lambda values: self.describe_omitted(with_values(declaration, values)),
+        )
+
+    def _fill_template(self, models: Sequence[BuiltSubscriber], values: Mapping[str, str]) -> list[BuiltSubscriber]:
+        """Return the subscriber for these values of a template's placeholders, and then its dead-letter handler, if
+        any.
+        """
+        declaration = with_values(models[0].declaration, values)
+        main = self._copy_model(models[0], declaration, values)
+        if (with_names := declare_dead_letter_handler(declaration, main.subscription.group)) is None:
+            return [main]
+        handler_declaration = msgspec.structs.replace(
+            models[1].declaration,
+            source=with_names.source,
+            group=with_names.group,
+            dead_letter=with_names.dead_letter,
+            letters_of=declaration,
+        )
+        return [main, self._copy_model(models[1], handler_declaration, values, main)]
+
+    def _copy_model(
+        self,
+        model: BuiltSubscriber,
+        declaration: Declaration,
+        values: Mapping[str, str],
+        main_subscriber: BuiltSubscriber | None = None,
+    ) -> BuiltSubscriber:
+        """Return a subscriber that differs from its model only in the names of `declaration`."""
+        services = self._services
+        calls, quota = self._shared_by_model[id(model)]
+        limits = LimitSetup(declaration, model.capabilities, services.brokers, services.store.name)
+        limiter = limits.make_limiter(services.app.connection, self._shared_limits) or Limiter(())
+        limiter.join_quota(quota)
+        draft = SubscriptionDraft(declaration, services, model.transaction)
+        draft.set_limits(declaration, limiter)
+
+        handlers = [
+            Handler(case, handler.compiled)
+            for case, handler in zip(declaration.per_handler(), model.handlers, strict=True)
+        ]
+        resolved = _ResolvedSubscriber(
+            declaration, draft.subscription, model.capabilities, model.transaction, limits, limiter
+        )
+        built = self._assemble(resolved, handlers, calls, main_subscriber, model)
+        built.values = values
+        built.paused_here = model.paused_here
+        if built.switching is not None and model.switching is not None:
+            built.switching.counts = model.switching.counts
+        return built
+
+    def describe_omitted(self, original: Declaration) -> Iterator[OmittedSubscriber]:
+        """Describe a subscriber that does not run in this process, and its dead-letter handler, unless options are
+        wrong.
+
+        Nothing is reported, because the mistakes of such a subscriber must not keep the others from running.
+        """
+        declaration = self._selection.apply_settings(original)
+        if (
+            option_mistakes(declaration, self._selection.transactional_setting(declaration))
+            or declaration.broker not in self._services.brokers
+        ):
+            return
+        if isinstance(declaration.source, Schedule):
+            declaration = msgspec.structs.replace(
+                declaration, source=self.schedule_of(declaration, declaration.source).name
+            )
+        # Only the group matters here, and a transaction does not change the group. So the transaction is left out: the
+        # broker might refuse it, although the app's store would supply it.
+        subscription = SubscriptionDraft(declaration, self._services).subscription
+        unusable = "; ".join(self._services.brokers[declaration.broker].mistakes(subscription)) or None
+        if not self._selection.is_enabled(declaration.letters_of or declaration):
+            unusable = f"the configuration disables {short_name(declaration.letters_of or declaration)}"
+        yield OmittedSubscriber(declaration.broker, subscription, unusable)
+        if (dead_letter_handler := declare_dead_letter_handler(declaration, subscription.group)) is not None:
+            yield from self.describe_omitted(dead_letter_handler)
+
+    def schedule_of(self, declaration: Declaration, schedule: Schedule) -> ScheduleEntry:
+        """Return a handler's schedule together with the name of its queue, which depends on the configured group."""
+        return with_queue_name(declaration, schedule, self._selection.group_of(declaration))
+
+    def _broker_of(self, declaration: Declaration) -> Broker | None:
+        """Return the subscriber's broker, or None after a mistake. An unknown name is reported here."""
+        name: object = declaration.broker
+        if not isinstance(name, str):  # The check of the options reports that mistake.
+            return None
+        if name not in self._services.brokers:
+            self._findings.add_unknown_broker(declaration.where, name, self._services.brokers)
+        return self._services.brokers.get(name)
+
+    def _resolve(self, declaration: Declaration, broker: Broker) -> _ResolvedSubscriber:
+        """Plan the transaction, and decide how the limits are enforced."""
+        services = self._services
+        setting = self._selection.transactional_setting(declaration)
+        draft = SubscriptionDraft(declaration, services)
+        subscription = draft.subscription
+        # Capabilities may depend on that.
+        subscription.transactional = requested_database(declaration, setting) == declaration.broker
+        transaction = plan_transaction(
+            declaration,
+            setting,
+            broker.capabilities_of(subscription),
+            services.brokers,
+            services.store.name,
+            self._middleware_of(declaration),
+            partial(services.transactions.orm_of, declaration),
+        )
+        draft.set_transaction(declaration, transaction)
+
+        limits = LimitSetup(declaration, broker.capabilities_of(subscription), services.brokers, services.store.name)
+        declaration = msgspec.structs.replace(declaration, workers=limits.useful_workers(declaration.workers))
+        limiter = limits.make_limiter(services.app.connection, self._shared_limits)
+        draft.set_limits(declaration, limiter)
+
+        self._check_queue_is_unshared(declaration, subscription, broker.queue_of(subscription))
+        return _ResolvedSubscriber(
+            declaration, subscription, broker.capabilities_of(subscription), transaction, limits, limiter
+        )
+
+    def _check_queue_is_unshared(self, declaration: Declaration, subscription: Subscription, queue: Hashable) -> None:
+        """Refuse two groups that read from one queue. They would share its messages, although each should get all."""
+        where, other = self._first_subscribers.setdefault(
+            (declaration.broker, queue), (declaration.where, subscription)
+        )
+        if (other.name, other.group) != (subscription.name, subscription.group):
+            self._findings.add_for_subscriber(
+                declaration,
+                f"{where} of group {other.group!r} takes from the same queue as this one of group "
+                f"{subscription.group!r}; each message would reach one of them by chance: give each a queue of its own",
+            )
+
+    def _middleware_of(self, declaration: Declaration, requires_inbox: bool = False) -> Sequence[Middleware]:
+        """Return the middleware of a subscriber, the outermost first.
+
+        The app's middleware is not added for the outbox's relays, nor for a dead-letter handler, which has inherited
+        it.
+        """
+        if declaration.handler in self._services.relays or declaration.letters_of is not None:
+            return declaration.middleware
+        middleware = without_repeated_inboxes(
+            (*applicable_middleware(declaration, self._services.app.middleware), *declaration.middleware)
+        )
+        return self._services.store.with_inbox(middleware) if requires_inbox else middleware
+
+    def _compile_handlers(
+        self, subscriber: Declaration, plan: TransactionPlan, decoder: SourceDecoderLookup
+    ) -> Iterator[Handler]:
+        """Yield the handlers whose signatures can be used, and report the mistakes of all."""
+        for declaration in subscriber.per_handler():
+            if (compiled := self._handlers.compile(declaration, plan.database, decoder)) is not None:
+                self._findings.add_for_subscriber(
+                    declaration, *self._services.jobs.subscriber_mistakes(declaration, plan, compiled)
+                )
+                self._findings.add_for_subscriber(
+                    declaration, *self._services.transactions.parameter_mistakes(declaration, plan, compiled)
+                )
+                yield Handler(declaration, compiled)
+
+    def _assemble(
+        self,
+        resolved: _ResolvedSubscriber,
+        handlers: Sequence[Handler],
+        handler_calls: _HandlerCalls,
+        main_subscriber: BuiltSubscriber | None,
+        model: BuiltSubscriber | None = None,
+    ) -> BuiltSubscriber:
+        """Wrap the calls of a checked subscriber in their layers, and return the finished subscriber."""
+        declaration = resolved.declaration
+        services = self._services
+        transaction = resolved.transaction
+        calls, read_type = handler_calls
+        if declaration.switch is None or read_type is None:
+            dispatcher = None
+            call = calls[0]
+            compiled = handlers[0].compiled
+        else:
+            dispatcher = SwitchDispatcher(
+                declaration.switch, calls, read_type, SubscriberLog(declaration.where, resolved.subscription)
+            )
+            call = dispatcher.call
+            compiled = _compiled_switch(dispatcher, handlers)
+        using = UsingSubscriber(
+            where=declaration.where,
+            broker=declaration.broker,
+            subscription=resolved.subscription,
+            capabilities=resolved.capabilities,
+            store=transaction.database,
+            app=services.app.given_name or services.app.settings.name,
+            middleware=tuple(self._middleware_of(declaration, transaction.requires_inbox)),
+            marked=transaction.requires_inbox,
+        )
+        make_plan, durations = build_layers(
+            declaration,
+            transaction,
+            using,
+            call,
+            compiled,
+            handlers,
+            resolved.limiter,
+            services.app,
+            services.transactions,
+            services.paths[declaration.broker],
+            system_of(services.brokers[declaration.broker]),
+            None
+            if declaration.letters_of or declaration.template
+            else services.jobs.keeper_of(declaration, transaction, compiled),
+            _stores_attempts(services.brokers[declaration.broker], resolved.subscription),
+            watches_of(declaration, services.declared, self._selection),
+            main_subscriber,
+            model,
+        )
+        return BuiltSubscriber(
+            declaration=declaration,
+            broker=declaration.broker,
+            subscription=resolved.subscription,
+            capabilities=resolved.capabilities,
+            transaction=transaction,
+            compiled=compiled,
+            handlers=handlers,
+            switching=dispatcher,
+            make_plan=make_plan,
+            using=using,
+            tables=services.tables,
+            durations=durations,
+            from_store=tuple(_supplied_by_store(services.store.name, resolved)),
+            internal=declaration.handler in services.relays,
+            letters_of=main_subscriber,
+            model=model,
+        )
+
+
+def _compiled_switch(dispatcher: SwitchDispatcher, cases: Sequence[Handler]) -> Compiled:
+    """Return the `Compiled` of a whole switch. Besides its call, it has only the components and pools of all cases."""
+    components = {id(component): component for case in cases for component in case.compiled.components}
+    borrows = {broker for case in cases for broker in case.compiled.borrows}
+    return Compiled(call=dispatcher.call, names={}, body=None, components=list(components.values()), borrows=borrows)
+
+
+def _stores_attempts(broker: Broker, subscription: Subscription) -> bool:
+    """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
+    standing = standing_of(broker, subscription)
+    return standing.unknown is None and "count lasts" not in standing.exceptions
+
+
+def _decoder_of_source(broker: Broker, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
+    """Return the decoder that replaces the codec's, or None. The message that ends a set of jobs is always JSON."""
+    source_decoder = broker.decoder(subscription, annotation)
+    if source_decoder is None and is_finished_type(annotation):
+        return JsonCodec().decoder(annotation)
+    return source_decoder
+
+
+def _option_warnings(declaration: Declaration, transaction: TransactionPlan) -> Iterator[str]:
+    if transaction.warning is not None:
+        yield transaction.warning
+    if declaration.max_age is not None and isinstance(declaration.source, QueueTable) and declaration.source.due:
+        yield (
+            f"{declaration.where}: max_age= counts from the column {declaration.source.created!r}, not from "
+            f"{declaration.source.due!r}, which "
+            "retries change, so a row can expire before it is due, unless it has delay= in a column for headers="
+        )
+
+
+def _supplied_by_store(store: str | None, resolved: _ResolvedSubscriber) -> Iterator[str]:
+    """Yield what the app's store supplies for a subscriber; see `BuiltSubscriber.from_store`."""
+    if store is None:
+        return
+    declaration = resolved.declaration
+    source = resolved.subscription.source
+    if resolved.transaction.requires_inbox and resolved.transaction.database == store:
+        yield "transaction"
+    if declaration.schedule is not None and declaration.publishes_on not in (None, declaration.broker):
+        yield "schedule"
+    if declaration.schedule is None and declaration.publishes_on is not None:
+        yield "table"
+    if isinstance(source, StoreBackedSource) and source.store == store:
+        yield source.state_name
+    yield from resolved.limits.from_store()

@@ -1,0 +1,76 @@
+"""The build's rules for a `Template`, a name with placeholders for which the running app adds subscriptions.
+
+A template is built once, under its own text as the name. That subscriber is its *model*, and is never opened. Each
+subscription shares the model's compiled handler and publishers, and gets its own layers and limiter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
+
+from msgspec.structs import replace
+
+from streamfw.broker import Subscription
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.assembly.findings import Findings
+from streamfw.engine.assembly.resources.jobs import is_finished_type
+from streamfw.engine.assembly.resources.services import Services
+from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.template import Template, fill_placeholders, placeholders_in, template_mistakes, values_in
+
+
+def mark_templates(declared: Sequence[Declaration], findings: Findings) -> Iterator[Declaration]:
+    """Yield the declarations, with `template` set where the source is one. Report and leave out wrong templates."""
+    for declaration in declared:
+        if any(isinstance(getattr(declaration.source, field, None), Template) for field in ("name", "table", "log")):
+            text = f"{type(declaration.source).__name__} cannot have a Template: subscribe to the Template itself"
+            findings.add_for_subscriber(declaration, text)
+        elif not isinstance(declaration.source, Template):
+            yield declaration
+        elif mistakes := list(template_mistakes(declaration.source)):
+            findings.add_for_subscriber(declaration, *mistakes)
+        else:
+            yield replace(declaration, source=declaration.source.name, template=declaration.source)
+
+
+def with_values(declaration: Declaration, values: Mapping[str, str]) -> Declaration:
+    """Return the declaration of one subscription of a template."""
+    return replace(declaration, source=fill_placeholders(declaration.name, values))
+
+
+def models_for(built: Built, name: str) -> Iterator[BuiltSubscriber]:
+    """Yield a copy of each model whose template matches `name`, with the subscription that it would have for
+    that name.
+    """
+    for template in built.templates:
+        if template.models and (values := values_in(name, template.template)):
+            main, *_ = template.describe(values)
+            yield replace(template.models[0], subscription=main.subscription)
+
+
+def sample_subscription(model: Subscription) -> Subscription:
+    """Return a model's subscription without braces in its names, so that its broker can check it."""
+    sample = copy(model)
+    for field in ("name", "group", "dead_letter", "_listed_at"):
+        if (name := getattr(model, field)) is not None:
+            setattr(sample, field, fill_placeholders(name, {}))
+    return sample
+
+
+def model_mistakes(model: BuiltSubscriber, template: Template, services: Services) -> Iterator[str]:
+    """Yield a mistake for each option, publisher or job that does not work with a template."""
+    declaration = model.declaration
+    for name in (model.destination_of(target)[1] for target in model.targets()):
+        if placeholders_in(name):
+            yield f"the placeholders of {name!r} would stay unfilled: call app.publish(f{name!r}, ..) in the handler"
+    if declaration.letters_of is not None:
+        return
+
+    for option, text in (("group", declaration.group), ("dead_letter", declaration.dead_letter)):
+        if placeholders_in(text or ""):
+            yield f"{option}: it takes no placeholders: leave it out, and each subscription has its own"
+    if (keeper := services.jobs.keeper) is not None:
+        is_job_name = any(name == declaration.name or values_in(name, template) for name in keeper.sender.names)
+        if is_job_name or is_finished_type(model.compiled.body):
+            yield "the messages of a Template cannot be jobs: give the jobs one name, and publish them with key="

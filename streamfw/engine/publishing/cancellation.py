@@ -1,0 +1,83 @@
+"""Cancels or reschedules a message that still waits, in the app's store or in the broker."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from streamfw.broker import Connection, UnitOfWork
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.errors import Unsupported
+from streamfw.outbox.outbox_unit import OutboxUnit
+from streamfw.util.remedies import text_remedy
+
+from .destination import Destination
+from .targets import TargetChooser
+
+logger = logging.getLogger("streamfw")
+
+
+async def cancel_or_reschedule(
+    destination: Destination,
+    targets: TargetChooser,
+    name: str,
+    delay: float | None,
+    message_id: str | None,
+    unique_key: str | None,
+    unit: UnitOfWork | None,
+) -> bool:
+    """Give a message that waits at `name` a new `delay`, or cancel it if `delay` is None. Return whether it was found.
+
+    Either `message_id` or `unique_key` names the message. `unit` is the transaction of ``using=``. Without one, both
+    the app's store and the broker are searched.
+    """
+    if (message_id is None) == (unique_key is None):
+        raise ValueError("which message? Give message_id= or unique_key=")
+    message_id = _as_text("message_id", message_id)
+    unique_key = _as_text("unique_key", unique_key)
+    if destination.routes and (table := destination.routes.table_of(name)) is not None:
+        raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
+
+    def operation_on(connection: Connection | UnitOfWork) -> Callable[..., Awaitable[bool]]:
+        """Return the method that cancels or reschedules a message through this connection or transaction."""
+        messages = (
+            connection._unique_messages() if isinstance(connection, UnitOfWork) else UniqueMessages.of(connection)
+        )
+        return messages.cancel if delay is None else partial(messages.reschedule, delay=delay)
+
+    waiting = destination.waiting
+    if waiting is None and not destination.has_unique:
+        await targets.wait_for_connection()  # if the app does not run, that is the more useful error
+        raise Unsupported(f"broker {destination.broker!r} cannot cancel or reschedule its messages{SET_STORE_HINT}")
+    if unit is not None:
+        store = unit.store if isinstance(unit, OutboxUnit) else unit
+        if waiting is not None and (store is not unit or waiting.store == destination.broker):
+            return await waiting.change_row(operation_on(store), name, message_id, unique_key, store)
+        if store is not unit:
+            raise Unsupported(
+                f"using=: the message waits in broker {destination.broker!r}, outside of this transaction"
+            )
+        return await operation_on(unit)(name, message_id=message_id, unique_key=unique_key)
+    was_found = False
+    if waiting is not None:
+        was_found = await waiting.change_row(
+            operation_on(targets.connection(waiting.store)), name, message_id, unique_key
+        )
+    if destination.has_unique:
+        was_found |= await operation_on(await targets.wait_for_connection())(
+            name, message_id=message_id, unique_key=unique_key
+        )
+    return was_found
+
+
+def _as_text(option: str, value: object) -> str | None:
+    """Return `value` as text.
+
+    Another type causes a warning and no error, because some databases convert it themselves.
+    """
+    if value is None or isinstance(value, str):
+        return value
+    logger.warning("cancel and reschedule take text as %s=, not %s%s", option, type(value).__name__, text_remedy(value))
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

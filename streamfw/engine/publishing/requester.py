@@ -1,0 +1,96 @@
+"""Publishes requests and replies. The module `replies` explains how a reply finds its request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Unpack
+
+from streamfw.broker import REPLY_PREFIX
+from streamfw.codec import Codec, decoded
+from streamfw.codec.double_encoding import double_encoding_hint
+from streamfw.codec.pydantic_bodies import describe_decode_error
+from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.engine.runtime.reachability import Reachability
+from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
+from streamfw.message import Headers
+from streamfw.util.conversions import name_text
+from streamfw.util.remedies import not_seconds_error
+from streamfw.vocabulary.middleware import NextPublish
+from streamfw.vocabulary.publish_options import PublishOptions
+
+from .preparer import MessagePreparer
+from .replies import ReplyInbox
+from .targets import TargetChooser
+
+
+class Requester:
+    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs."""
+
+    def __init__(
+        self,
+        preparer: MessagePreparer,
+        targets: TargetChooser,
+        reachability: Reachability,
+        send: NextPublish,
+        codec: Codec,
+        inbox: Callable[[], ReplyInbox],
+    ) -> None:
+        self._preparer = preparer
+        self._targets = targets
+        self._reachability = reachability
+        self._send = send
+        self._codec = codec
+        self._get_inbox = inbox
+        self._decoders: dict[object, Callable[[bytes], Any]] = {}  # by the type of the reply
+
+    async def request(
+        self, name: str, payload: object, reply: object, timeout: float, **options: Unpack[PublishOptions]
+    ) -> object:
+        """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
+        `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
+        if type(name) is not str:  # saves a call
+            name = name_text(name)
+        if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
+            raise not_seconds_error(f"the timeout of the request to {name!r}", timeout)
+        # Waiting for a broker that is unreachable counts towards the timeout.
+        if self._reachability.startup_gate is not None:
+            timeout -= await self._reachability.startup_gate.wait(timeout)
+        await self._targets.wait_for_connection(wait=False)
+        decode = self._decoders.get(reply)
+        if decode is None:
+            decode = self._codec.decoder(reply)
+            self._decoders[reply] = decode
+        message = self._preparer.build_message(name, payload, options)
+        message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
+        message.reply_timeout = timeout
+        try:
+            response = await self._get_inbox().request(self._send, message, timeout, f"the request to {name!r}")
+        except ReplyTimeout as timeout_error:
+            timeout_error.args = (f"{timeout_error}: {_timeout_advice(name)}",)
+            raise
+        try:
+            value: object = decoded(decode, response.body)
+        except CodecUnavailable:
+            raise
+        except Exception as error:
+            reason = f"{error}{double_encoding_hint(describe_decode_error(error), response.body)}"
+            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {reason}"[:1024]) from error
+        return value
+
+    async def reply(self, address: str, value: object, headers: Headers) -> None:
+        """Send a reply to `address`. If the address is an inbox that is gone, the broker does not keep the reply."""
+        message = self._preparer.build_message(address, value, {"headers": headers})
+        message.kept = not address.startswith(REPLY_PREFIX)
+        message.is_reply = True
+        await self._send(message)
+
+
+def _timeout_advice(name: str) -> str:
+    """Return where to look for the reason why a request to `name` got no reply."""
+    worker = CURRENT_WORKER.get(None)
+    if worker is not None and any(message.name == name for message in worker.messages):
+        return (
+            "this handler waits for its own subscriber, which needs another free worker: call the function directly, "
+            "or raise workers="
+        )
+    return "see that an app subscribes to this name, and read its log, because a handler that fails sends no reply"

@@ -1,1 +1,0 @@
-"""Layers between a worker and its handler."""

@@ -1,1 +1,0 @@
-"""Decides how many deliveries a pump may hold."""

@@ -1,0 +1,190 @@
+"""Counts the deliveries that are in flight in a pump, and decides how many more its fetcher may fetch.
+
+A *held* delivery waits in the process for a retry or a limit, or behind one that does. Held deliveries have a limit of
+their own (``held=``), and do not count against the prefetch. A *template* is a subscriber with many subscriptions,
+which share one quota of workers.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Final, Literal, TypeAlias
+
+from streamfw.brokerkit.signal import Signal
+from streamfw.observe.logs import SubscriberLog
+
+from .key_lanes import Lanes
+from .prefetch_size import PrefetchSize
+from .pump_plan import PumpCounters, PumpPlan
+from .retry_queue import RetryQueue
+from .settler import Settler
+from .troubles import STARTING_HANDLERS, Troubles
+from .worker_pool import WorkerPool
+
+WARNING_INTERVAL: Final = 60.0  # seconds between two warnings about waiting messages
+MIN_FREE_SHARE: Final = 0.25  # the share of the capacity that must be free for a fetch while a settlement runs
+
+BlockReason: TypeAlias = Literal["standing aside", "releasing lanes", "paused", "stranded"]
+"""A reason to fetch nothing although there is capacity.
+
+`WorkerPauses`, `PrefetchRelease` and `StartFailureBreaker` give these reasons.
+"""
+
+
+class FetchBudget:
+    """The capacity of one pump for deliveries. The fetcher calls `messages_to_fetch` before each fetch."""
+
+    def __init__(
+        self,
+        plan: PumpPlan,
+        lanes: Lanes,
+        worker_pool: WorkerPool,
+        settler: Settler,
+        retry_queue: RetryQueue,
+        counters: PumpCounters,
+        troubles: Troubles,
+        log: SubscriberLog,
+    ) -> None:
+        self._plan = plan
+        self._lanes = lanes
+        self._pool = worker_pool
+        self._settler = settler
+        self._counters = counters
+        self._troubles = troubles
+        self._log = log
+        self._retry_queue = retry_queue
+        capabilities = plan.capabilities
+        concurrency = plan.workers * (plan.batch.size if plan.batch else 1)
+        initial_size = max(capabilities.prefetch, 2 * concurrency)
+        self.prefetch = PrefetchSize(
+            concurrency, initial_size, plan.subscription.prefetch, plan.max_bytes, plan.prefetch
+        )
+        # Whether the source can take back a delivery whose handler has not started.
+        self.can_release = capabilities.release and (capabilities.release_keys or not plan.subscription.ordered_by)
+        # Set if the pump shares the budget of its template. An explicit prefetch is per subscription. A source that
+        # takes nothing back has its messages anyway.
+        self.quota_member = worker_pool.quota_member if self.can_release and plan.prefetch is None else None
+        self.in_flight = 0  # deliveries that were fetched and are not settled yet
+        self.capacity_signal = Signal()  # the fetcher waits on it while it may fetch nothing
+        self.block_reasons: set[BlockReason] = set()  # no fetch starts while there is one
+        # The next fetch will raise, so it needs no capacity; see `PumpControl.fetch_failure`.
+        self.expects_failure = False
+        self.is_probing = False  # one message at a time is fetched; see `StartFailureBreaker`
+        self.in_flight_before_probe = 0  # deliveries that could not be released, such as retries with a long delay
+        self.on_crowded: Callable[[], None] | None = None  # the source's `PumpControl.on_crowded`
+        self._warned_at = -math.inf  # when `_warn_of_waiting` last logged
+
+    def add_in_flight(self, count: int) -> None:
+        """Count deliveries that have come from the source."""
+        self.in_flight += count
+        self._counters.fetched += count
+
+    def remove_in_flight(self, count: int) -> None:
+        """Count deliveries that have left the pump, and wake the fetcher if it may fetch now."""
+        self.in_flight -= count
+        if not self.in_flight and STARTING_HANDLERS in self._troubles and not self.is_probing:
+            del self._troubles[STARTING_HANDLERS]  # No message is left that could show a recovery.
+        self.wake_fetcher()
+
+    def wake_fetcher(self) -> None:
+        """Wake the fetcher if it waits and may fetch."""
+        if self.capacity_signal.waiter is not None and self.messages_to_fetch():
+            self.capacity_signal.set()
+
+    def block(self, reason: BlockReason) -> None:
+        """Let no fetch start until `unblock` is called with the same reason."""
+        self.block_reasons.add(reason)
+
+    def unblock(self, reason: BlockReason) -> None:
+        """Undo `block`. The caller must wake the fetcher afterwards."""
+        self.block_reasons.discard(reason)
+
+    def messages_to_fetch(self) -> int:
+        """Return how many messages to fetch now, or 0 if the fetcher must wait.
+
+        If waiting messages have used up the capacity, ask the source to store them, or log a warning.
+        """
+        if self.block_reasons:
+            return 0
+        if self.expects_failure:
+            return 1
+        if self.is_probing:
+            return int(self.in_flight <= self.in_flight_before_probe)
+        if (
+            self._retry_queue.needs_backlog_message
+            and self.in_flight < self._plan.held
+            and self.prefetch.free_capacity(0, self.in_flight) > 0
+        ):
+            return 1  # Due retries fill the prefetch, and would keep the backlog out for as long as they fail.
+        plan = self._plan
+        lanes = self._lanes
+        if plan.batch and self.can_release and self.prefetch.is_minimal and self._are_all_workers_busy:
+            # All workers are busy with slow batches. If those batches are not full, there seems to be capacity, but a
+            # further message would find no worker and be released.
+            return 0
+        held = lanes.held
+        fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
+        if not fetch_count and lanes.active and self._pool.has_idle_worker and not self._pool.ready:
+            # Messages behind a busy key do not count against the prefetch now, so that idle workers get other keys.
+            held += lanes.parked_behind_running
+            fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
+        if not fetch_count and lanes.held and self.on_crowded is not None and self.is_full_of_held:
+            self.on_crowded()
+        elif held >= plan.held:
+            self._warn_of_waiting(held)
+        if fetch_count and self.quota_member is not None:
+            return min(fetch_count, self.quota_member.fetch_allowance())
+        return fetch_count
+
+    @property
+    def _are_all_workers_busy(self) -> bool:
+        return not self._pool.has_idle_worker and self._pool.busy_workers == self._plan.workers
+
+    @property
+    def is_full_of_held(self) -> bool:
+        """Whether the messages that wait for a retry or a limit use all the capacity, by their number or their size."""
+        held = self._lanes.held
+        return held > 0 and (held >= self._plan.held or self.prefetch.free_capacity(0, held) <= 0)
+
+    def _fetch_count_beside(self, held: int) -> int:
+        """Return how many messages to fetch while `held` messages wait.
+
+        To keep fetches few and large, half of the capacity must be free. If a worker is idle, any free capacity is
+        enough. But while a settlement runs, `MIN_FREE_SHARE` must be free even then, because more will be free in a
+        moment.
+        """
+        free = self.prefetch.free_capacity(
+            self.in_flight - held - self._settler.stuck_letters, held + self._settler.stuck_letters
+        )
+        if free <= 0:
+            return 0
+        capacity = self.prefetch.capacity
+        if free * 2 < capacity:
+            if not self._pool.has_idle_worker or self._pool.ready:
+                return 0
+            if free < MIN_FREE_SHARE * capacity and self._settler.is_busy:
+                return 0
+        return min(free, self.prefetch.max_per_fetch)
+
+    def has_room_after(self, count: int) -> bool:
+        """Return whether another fetch could start after one of `count` deliveries, even while a settlement runs.
+
+        Implements `PumpControl.has_room_after`. The capacity is that which `messages_to_fetch` finds once a worker is
+        idle.
+        """
+        held = self._lanes.held + self._lanes.parked_behind_running
+        return (
+            self.prefetch.free_capacity(self.in_flight + count - held, held) >= MIN_FREE_SHARE * self.prefetch.capacity
+        )
+
+    def _warn_of_waiting(self, count: int) -> None:
+        """Log that `count` waiting messages have stopped the fetching, at most once in `WARNING_INTERVAL` seconds."""
+        if self._plan.clock() >= self._warned_at + WARNING_INTERVAL:
+            self._warned_at = self._plan.clock()
+            text = (
+                "%d messages wait for a retry, a limit or an earlier message with the same key; fetching stops until "
+                "fewer messages wait"
+            )
+            self._log(logging.WARNING, text, count)

@@ -1,0 +1,233 @@
+"""Fetches deliveries for the workers, adapts the prefetch to the speed of the handlers, and reopens a failed source.
+
+This is the first step of a pump. `FetchBudget` decides how many messages each fetch may bring.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from streamfw.brokerkit.backoff import backoff
+from streamfw.brokerkit.signal import Signal
+from streamfw.errors import BrokerClosed, BrokerError
+
+from .key_handover import Handover
+from .outcome_dispatcher import OutcomeDispatcher
+from .prefetch_release import PrefetchRelease
+from .pump_lifecycle import Lifecycle
+from .pump_plan import PumpPlan
+from .worker_pauses import WorkerPauses
+
+STABLE_AFTER_SECONDS = 30.0  # seconds until a reopened source counts as healthy
+TICK_SECONDS = 1.0  # seconds between two adaptations of the prefetch
+EARLY_CHECK_SECONDS = 0.2  # seconds after a large fetch until an extra adaptation, which notices slow handlers early
+
+
+class SourceReopener:
+    """Reopens the source of one pump after a fetch has failed, with a backoff.
+
+    A source may open well and then fail at every fetch. So the delays become short again only after the source has
+    delivered a message, or has worked for `STABLE_AFTER_SECONDS` seconds.
+    """
+
+    def __init__(
+        self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher, pauses: WorkerPauses
+    ) -> None:
+        self._plan = plan
+        self._lifecycle = lifecycle
+        self._pauses = pauses
+        self._counters = dispatcher.counters
+        self._troubles = dispatcher.troubles
+        self._stop_signal = Signal()
+        self._attempts = 0
+        self._fetched_before = 0  # the count of fetched messages at the last reopening
+        self._reopened_at = -math.inf
+
+    async def reopen(self, error: BrokerError) -> None:
+        """Return when the source works again after `error`, or when the pump stops.
+
+        Raises a `BrokerError` that is not transient.
+        """
+        plan = self._plan
+        lifecycle = self._lifecycle
+        self._troubles.record("fetching", error)
+        if self._counters.fetched > self._fetched_before or plan.clock() - self._reopened_at > STABLE_AFTER_SECONDS:
+            self._attempts = 0
+        while not self._lifecycle.is_stopping:
+            await plan.reachability.back_off(self._stop_signal, backoff(self._attempts))
+            self._attempts += 1
+            if lifecycle.is_stopping:
+                return
+            try:
+                await lifecycle.source.reopen()
+            except BrokerError as reopen_error:
+                if not reopen_error.transient:
+                    raise
+                self._troubles["fetching"] = reopen_error
+                continue
+            self._troubles.record("fetching", None)
+            plan.reachability.record_reached()
+            self._counters.reopened += 1
+            self._fetched_before = self._counters.fetched
+            self._reopened_at = plan.clock()
+            self._pauses.drop_deliveries(lambda delivery: delivery.lost)
+            return
+
+    def wake(self) -> None:
+        """End the current backoff, because the pump stops."""
+        self._stop_signal.set()
+
+
+class Fetcher:
+    """The task that fetches for one pump, and its two timers.
+
+    The prefetch is adapted after each fetch. Slow handlers cause few fetches, so the timers adapt it too.
+    """
+
+    def __init__(
+        self,
+        plan: PumpPlan,
+        lifecycle: Lifecycle,
+        dispatcher: OutcomeDispatcher,
+        prefetch_release: PrefetchRelease,
+        reopener: SourceReopener,
+        handover: Handover,
+    ) -> None:
+        self._plan = plan
+        self._lifecycle = lifecycle
+        self._dispatcher = dispatcher
+        self._prefetch_release = prefetch_release
+        self._reopener = reopener
+        self._handover = handover
+        self._budget = dispatcher.budget
+        self._pool = dispatcher.worker_pool
+        self._counters = dispatcher.counters
+        self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
+        self._was_starved = False  # Retries wait, and workers were idle until the current fetch returned.
+        self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
+        self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
+
+    async def run(self) -> None:
+        """Fetch whenever the budget allows it, until the pump stops. Raises a `BrokerError` that is not transient."""
+        lifecycle = self._lifecycle
+        budget = self._budget
+        pool = self._pool
+        prefetch_release = self._prefetch_release
+        handover = self._handover
+        fetch = lifecycle.source.fetch
+        prefetch = budget.prefetch
+        known_retries = self._dispatcher.known_retries
+        workers = self._plan.workers
+        while not self._lifecycle.is_stopping:
+            fetch_count = budget.messages_to_fetch()
+            if not fetch_count:
+                await budget.capacity_signal.wait()
+                continue
+            if prefetch_release.released_lanes:
+                prefetch_release.forget_released_lanes()
+            budget.expects_failure = False
+            try:
+                batch = await fetch(fetch_count, prefetch.bytes_left(budget.in_flight))
+            except BrokerError as error:
+                if lifecycle.is_stopping:
+                    return
+                if not error.transient:
+                    raise
+                await self._reopener.reopen(error)
+                budget.expects_failure = False
+                continue
+            if lifecycle.is_stopping:
+                return  # Closing the source releases the fetched messages.
+            if not batch:
+                raise BrokerClosed(f"{self._plan.where}: its source was stopped by somebody else")
+            if self._tick_timer is None:
+                self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+                handover.record_tick(TICK_SECONDS)
+            if handover.needs_probing:
+                handover.start_probing()
+            if watches := self._plan.watches:
+                watches[:] = [watch for watch in watches if watch(batch)]
+            count = len(batch)
+            budget.add_in_flight(count)
+            if known_retries.by_id:
+                # A fetch is slow if the broker must skip many keys that wait for a retry. A smaller fetch would be
+                # just as slow, so the prefetch must not shrink.
+                self._was_starved = pool.has_idle_worker and not pool.ready
+                known_retries.forget([delivery for delivery in batch if not self._dispatcher.delay_left(delivery)])
+            if prefetch_release.released_lanes:
+                pool.enqueue(prefetch_release.release_overtakers(batch))
+            else:
+                pool.enqueue(batch)
+            if self._dispatcher.retry_queue.needs_backlog_message:
+                self._dispatcher.retry_queue.admit_fetched()
+            if pool.quota_member is not None:
+                pool.quota_member.record_fetch()
+                self._schedule_early_check()  # The workers may be busy with other subscriptions.
+            if count > workers:
+                self._schedule_early_check()
+            else:
+                # Let the handlers begin before the next fetch, which may take as long as many handler calls.
+                await asyncio.sleep(0)
+            sample = batch[:: prefetch.sample_step]
+            sizes = [
+                len(delivery.body) if type(delivery.body) is bytes else getattr(delivery.body, "nbytes", 1)
+                for delivery in sample
+            ]
+            prefetch.record_bodies(len(sample), sum(sizes))
+            self._adapt_prefetch()
+            self._was_starved = False
+
+    def stop(self) -> None:
+        """Cancel the timers, and wake `run` so that it returns. The drain must have begun."""
+        for timer in (self._tick_timer, self._early_timer):
+            if timer is not None:
+                timer.cancel()
+        self._handover.record_tick(math.inf)
+        self._budget.capacity_signal.set()
+        self._reopener.wake()
+
+    def seconds_without_fetch(self) -> float:
+        """Return the seconds since a fetch last brought messages, with the precision of one `TICK_SECONDS`."""
+        fetched, since = self._last_seen
+        return self._plan.clock() - since if fetched == self._counters.fetched else 0.0
+
+    def _tick(self) -> None:
+        """Adapt the prefetch once per `TICK_SECONDS`, as long as the pump has messages."""
+        in_flight = self._budget.in_flight
+        self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick) if in_flight else None
+        self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
+        if self._counters.fetched != self._last_seen[0]:
+            self._last_seen = self._counters.fetched, self._plan.clock()
+        self._pool.postponed.prune()
+        self._adapt_prefetch()
+        self._prefetch_release.release_excess()
+        self._budget.wake_fetcher()
+
+    def _schedule_early_check(self) -> None:
+        """Adapt before the next tick, because messages wait for a worker here, and other processes may be idle."""
+        if self._early_timer is None:
+            self._early_timer = asyncio.get_running_loop().call_later(EARLY_CHECK_SECONDS, self._look)
+
+    def _look(self) -> None:  # `TestApp` recognizes this timer and `_tick` by their names
+        """Adapt the prefetch, and release the surplus.
+
+        This is repeated while ready messages could still be released.
+        """
+        self._early_timer = None
+        self._adapt_prefetch()
+        self._prefetch_release.release_excess()
+        # The next handler may be slow.
+        if self._budget.can_release and self._pool.ready and not self._lifecycle.is_stopping:
+            self._schedule_early_check()
+
+    def _adapt_prefetch(self) -> None:
+        """Give the prefetch the count of finished messages, if a new measurement is due."""
+        now = self._plan.clock()
+        pool = self._pool
+        prefetch = self._budget.prefetch
+        waiting = len(pool.ready) + len(pool.paused_buffer or ()) + self._dispatcher.lanes.parked_count
+        taken = self._counters.fetched - self._prefetch_release.released_count - waiting
+        if prefetch.should_adapt(taken, now):
+            had_idle_worker = self._was_starved or (pool.has_idle_worker and not pool.ready)
+            prefetch.adapt(taken - pool.running_messages, now, had_idle_worker)

@@ -1,1 +1,0 @@
-"""Fetches deliveries from a source, and gives back the surplus."""

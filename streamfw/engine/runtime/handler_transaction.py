@@ -1,0 +1,241 @@
+"""The layer that runs a handler in a transaction, which may also settle its message."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import cache, partial
+from typing import TypeAlias, cast
+
+import msgspec
+
+from streamfw.broker import Delivery, UnitOfWork
+from streamfw.brokerkit.store.conflicts import is_conflict
+from streamfw.contracts.store.sql import Lender
+from streamfw.contracts.store.transactions import Terms
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.errors import BrokerError, BrokerRefused, SettleError
+from streamfw.errors.commit_errors import as_handler_error
+from streamfw.errors.unawaited import warn_of_unused_work
+from streamfw.message import MessageBatch
+from streamfw.observe.logs import about
+from streamfw.outcome import ACK, RELEASE, NotBegun, NotYet, Outcome
+from streamfw.outcome.call_result import keeps_writes, messages_of
+from streamfw.outcome.reading import DELIBERATE
+from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
+from streamfw.util.printable import one_line
+from streamfw.vocabulary.middleware import Call
+
+__all__ = ["TransactionLayer"]
+
+logger = logging.getLogger("streamfw")
+BeginTransaction: TypeAlias = Callable[[Sequence[Delivery]], AbstractAsyncContextManager[UnitOfWork]]
+MAX_BROKEN_TRANSACTIONS = 3  # for one message in a row; then the handler is blamed
+MAX_CONFLICTS = 100  # the same for conflicts with other transactions
+_OWN_COMMIT_WARNING = (
+    "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
+    "Remove that, or use a savepoint"
+)
+
+
+class TransactionLayer:
+    """Runs `inner` in the transaction that `begin` returns for some deliveries.
+
+    If the verdict keeps the writes, the transaction commits, and the result is `commit_outcome`. Otherwise the result
+    of `inner` is passed on after a rollback. The steps of `after_commit` run when the transaction has been left. For
+    `marks`, `lender` and `shared`, see `Terms`. With `chains`, a commit may begin the transaction of the worker's next
+    message; see `UnitOfWork.following`.
+
+    Only errors that the handler raised or caused are failures of the message:
+
+    - If the transaction cannot be opened, the handler does not run. The outcome is `NotBegun`. The message is retried
+      after a delay, and no attempt is counted, however long the server is unreachable. The wait for a transaction does
+      not count for the handler's timeout.
+    - If the connection breaks, the message is handled again, and no attempt is counted. If the transaction was
+      committed after all, the retry finds that the message is gone.
+    - The same holds after a serialization failure, and after a cached statement was outdated by a migration.
+    - If a deferred constraint refuses the commit, the handler has failed with the error of its ORM or driver.
+    """
+
+    def __init__(
+        self,
+        inner: Call,
+        begin: BeginTransaction,
+        commit_outcome: Outcome,
+        marks: Callable[[Sequence[Delivery], Steps | None], object] | None = None,
+        lender: Lender | None = None,
+        shared: bool = False,
+        chains: bool = False,
+        where: str = "a subscriber",
+    ) -> None:
+        self._inner = inner
+        self._begin = begin
+        self._commit_outcome = commit_outcome
+        self._marks = marks
+        self._lender = lender
+        self._shared = shared
+        self._chains = chains
+        self._where = where
+        self._breaks = _FailureCounter(MAX_BROKEN_TRANSACTIONS)
+        self._conflicts = _FailureCounter(MAX_CONFLICTS)
+        self._warn_of_own_commit = cache(partial(logger.warning, _OWN_COMMIT_WARNING, where))
+
+    async def call(self, message: Delivery | MessageBatch) -> object:
+        """Run the handler of a message or a batch in a transaction, and return its result or outcome."""
+        if message.unit is not None:  # a shared transaction, which its worker ends
+            return await self._call_handler(message)
+        run = _TransactionRun(CURRENT_WORKER.get(), cast("Sequence[Delivery]", messages_of(message)), Steps())
+        try:
+            return await self._run_in_transaction(run, message)
+        except Exception as error:
+            outcome = self._outcome_for_error(run, error)
+            if outcome is None:
+                raise
+            return outcome
+        finally:
+            run.failure = None  # no cycle through this frame
+            run.steps.committed = run.committed
+            if run.steps.waiting:
+                await run.steps.run(run.worker.restart_clock if self._shared and run.committed else None)
+
+    async def _run_in_transaction(self, run: _TransactionRun, message: Delivery | MessageBatch) -> object:
+        """Begin a transaction, call the handler, and commit if its writes are kept."""
+        worker = run.worker
+        worker.stop_clock()
+        async with self._new_transaction(run) as unit:
+            run.unit = unit
+            if worker.deadline and worker.is_past_deadline():
+                return NotYet(0.0)
+            worker.start_clock(in_thread=False)
+            own_steps = len(run.steps.waiting)  # those of `marks`, which never suspend
+            result = await self._call_inside(run, unit, message)
+            if result is not ACK:
+                return result  # leaving without finish rolls back
+            worker.mark_committing()
+            if self._chains and len(run.steps.waiting) == own_steps and run.deliveries[0].lane is None:
+                self._chain_next_message(worker, unit)
+            await unit.finish(ACK)
+        if run.failure is not None:  # the transaction has swallowed it
+            raise run.failure
+        run.committed = True  # some transactions commit only when they are left
+        return self._commit_outcome
+
+    def _chain_next_message(self, worker: WorkerState, unit: UnitOfWork) -> None:
+        """Let the commit begin the next transaction. With an inbox, that saves a round trip only with its marks."""
+        if self._marks is None:
+            unit.following = worker.pool.reserve(worker)
+        elif unit.terms.marks is not None and (following := worker.pool.reserve(worker)) is not None:
+            unit.following_marks = self._marks((following,), None)
+            if unit.following_marks is not None:
+                unit.following = following
+
+    def _new_transaction(self, run: _TransactionRun) -> AbstractAsyncContextManager[UnitOfWork]:
+        """Return the transaction for a run, with its `Terms`. It begins when it is entered."""
+        transaction = self._begin(run.deliveries)
+        if (self._marks or self._lender or self._shared) and isinstance(transaction, UnitOfWork):
+            marks = None if self._marks is None else self._marks(run.deliveries, run.steps)
+            transaction.terms = Terms(marks, self._lender, self._shared)
+        return transaction
+
+    async def _call_inside(self, run: _TransactionRun, unit: UnitOfWork, message: Delivery | MessageBatch) -> object:
+        """Call the handler with `unit` as its current transaction. Record what it raises in the run."""
+        message.unit = unit
+        unit._subscriber = self._where
+        if unit.watch is not None:
+            unit.watch.steps = run.steps.waiting
+            unit.watch.on_own_commit = self._warn_of_own_commit
+        unit_token = CURRENT_UNIT.set(unit)
+        steps_token = CURRENT_STEPS.set(run.steps)
+        try:
+            return await self._call_handler(message)
+        except BaseException as error:
+            run.failure = error
+            raise
+        finally:
+            message.unit = None
+            CURRENT_UNIT.reset(unit_token)
+            CURRENT_STEPS.reset(steps_token)
+
+    async def _call_handler(self, message: Delivery | MessageBatch) -> object:
+        """Call the handler. Return `ACK` if its writes are kept, and otherwise its result.
+
+        An error that was caught and returned is raised again, because a conflict may be its cause.
+        """
+        try:
+            result = await self._inner(message)
+        except DELIBERATE as raised:
+            result = raised
+        if result is None:
+            return ACK
+        if keeps_writes(message, result):
+            warn_of_unused_work(result)
+            return ACK
+        if isinstance(result, Exception) and not isinstance(result, Outcome) and result.__traceback__ is not None:
+            raise result
+        return result
+
+    def _outcome_for_error(self, run: _TransactionRun, error: Exception) -> Outcome | None:
+        """Return the outcome after an error that is no failure of the messages, and otherwise None."""
+        if isinstance(error, SettleError) and error is not run.failure:
+            logger.warning("%s; its transaction was rolled back", error, extra=about(error.delivery))
+            error.delivery.lost = True
+            return RELEASE  # the other messages of a batch still belong to this process
+        if self._shared:  # its messages run again anyway
+            return None
+        if is_conflict(error):
+            return self._after_conflict(run.deliveries[0])
+        if error is run.failure or not isinstance(error, BrokerError):
+            return None
+        if run.unit is None:
+            return NotBegun(error)
+        if error.of_data:
+            handler_error = as_handler_error(error, run.unit.loan.own_error if run.unit.loan else None)
+            raise handler_error from handler_error.__cause__
+        if not error.transient or isinstance(error, BrokerRefused):  # an unknown refusal is both
+            return None
+        return self._after_break(run.deliveries[0], error)
+
+    def _after_conflict(self, first: Delivery) -> Outcome | None:
+        """Return `RELEASE` to repeat a transaction after a conflict, or None if that has happened too often."""
+        if self._conflicts.add_and_check(first.message_id):
+            return None
+        logger.debug("a transaction is repeated after a conflict", extra=about(first))
+        return RELEASE
+
+    def _after_break(self, first: Delivery, error: BrokerError) -> Outcome | None:
+        """Return `RELEASE` to repeat a transaction whose connection broke, or None if that has happened too often."""
+        logger.warning("the transaction of message %s broke: %s", one_line(first.message_id), error, extra=about(first))
+        if self._breaks.add_and_check(first.message_id):
+            return None  # so often in a row that the handler must be the cause
+        return RELEASE
+
+
+class _TransactionRun(msgspec.Struct):
+    """The state of one transaction. `unit` is None until it has begun. `failure`: what the handler has raised."""
+
+    worker: WorkerState
+    deliveries: Sequence[Delivery]
+    steps: Steps
+    unit: UnitOfWork | None = None
+    failure: BaseException | None = None
+    committed: bool = False
+
+
+class _FailureCounter:
+    """Counts consecutive failed transactions per message, up to `limit`."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._counts: dict[str, int] = {}
+
+    def add_and_check(self, message_id: str) -> bool:
+        """Count a failure. Return whether there were too many to blame the server, and start again from 0 if so."""
+        if len(self._counts) > 1000:  # a server outage breaks many, once each
+            self._counts.clear()
+        count = self._counts.get(message_id, 0) + 1
+        if count >= self._limit:
+            self._counts.pop(message_id, None)
+            return True
+        self._counts[message_id] = count
+        return False

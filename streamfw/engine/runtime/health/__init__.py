@@ -1,1 +1,0 @@
-"""Describes the state of one pump."""

@@ -1,1 +1,0 @@
-"""Stops the workers for a while, or takes deliveries away from them."""

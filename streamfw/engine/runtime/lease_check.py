@@ -1,0 +1,140 @@
+"""Checks once more, just before a handler is called, that this process still owns its message.
+
+Theory of operation
+    A worker checks a message when it takes it. Middleware, an inbox, a limit, a transaction, providers and the wait for
+    a thread or a child process come after that, and the process may be suspended in any of them. Its lease may expire
+    meanwhile. So a subscriber with such a step checks a second time, as the last step before each call of its handler.
+    Other subscribers do not.
+
+    A failed check raises `Refused` through the middleware. It is no `Exception`, so middleware that catches or repeats
+    failures lets it pass, and providers roll back. The worker's state also records the refusal. So whatever middleware
+    returns or raises instead, `catch_refusals` makes `NotYet` of it, which uses no attempt and commits nothing. A lost
+    message is then forgotten. Any other message, such as the rest of a batch, starts again from the outermost layer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from functools import wraps
+from typing import Final, NoReturn
+
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.errors.fatal_errors import ends_app
+from streamfw.outcome import NotYet
+from streamfw.vocabulary.middleware import Call
+
+_LOOP_TIMEOUT: Final = 1.0  # seconds that a thread waits for the event loop to check the claims
+
+
+class Refused(BaseException):
+    """The handler was not called, because its message may belong to another process by now."""
+
+
+def check_lease() -> None:
+    """Raise `Refused` unless the handler of the current worker may start. Call it in the event loop."""
+    if (worker := CURRENT_WORKER.get(None)) is not None:
+        if worker.pool.needs_claim_check(worker):
+            worker.pool.run_claim_check(worker)
+        _admit_or_refuse(worker)
+
+
+def check_lease_from_thread() -> None:
+    """Do the same as `check_lease` in a handler's thread.
+
+    A source is not thread-safe, so the event loop checks the claims.
+    """
+    if (worker := CURRENT_WORKER.get(None)) is not None:
+        if worker.pool.needs_claim_check(worker) and not _check_in_loop(worker):
+            worker.mark_refused()
+        _admit_or_refuse(worker)
+
+
+def _check_in_loop(worker: WorkerState) -> bool:
+    """Let the event loop check the claims, and wait for that. Return False if it does not respond in time."""
+    checked: Future[None] = Future()
+
+    def check() -> None:
+        worker.pool.run_claim_check(worker)
+        checked.set_result(None)
+
+    worker.task.get_loop().call_soon_threadsafe(check)
+    try:
+        checked.result(_LOOP_TIMEOUT)
+    except TimeoutError:
+        return False
+    return True
+
+
+def _admit_or_refuse(worker: WorkerState) -> None:
+    """Mark the call as handling if the worker still owns its messages. Otherwise raise `Refused`."""
+    if worker.phase == "refused" or not worker.pool.owns_messages(worker):
+        worker.mark_refused()
+        raise Refused(
+            f"message {worker.format_ids(3)} may belong to another process by now, so its handler is not called"
+        )
+    worker.mark_handling()
+
+
+def with_lease_check(handler: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
+    """Wrap an `async def` handler in the check.
+
+    The wrapper is a coroutine too, because middleware may await the call long after it has made it.
+    """
+
+    @wraps(handler, updated=())
+    async def call(*args: object, **kwargs: object) -> object:
+        if (worker := CURRENT_WORKER.get(None)) is not None:
+            # The common case of `check_lease` for a single message, without its four calls.
+            pool = worker.pool
+            is_current = pool.paused_buffer is None and worker.clock() <= pool.skip_checks_until
+            if is_current and worker.phase == "preparing" and not getattr(worker.message, "lost", True):
+                worker.mark_handling()
+            else:
+                check_lease()
+        return await handler(*args, **kwargs)
+
+    return call
+
+
+def with_lease_check_in_thread(handler: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a `def` handler, which runs in a thread, in the check."""
+
+    @wraps(handler, updated=())
+    def call(*args: object, **kwargs: object) -> object:
+        check_lease_from_thread()
+        return handler(*args, **kwargs)
+
+    return call
+
+
+def catch_refusals(call: Call) -> Call:
+    """Return `call`, a handler in its middleware, so that it returns `NotYet` after a refusal."""
+
+    async def call_unless_refused(message: object) -> object:
+        worker = CURRENT_WORKER.get(None)
+        if worker is None:
+            return await call(message)
+        worker.mark_preparing()
+        try:
+            result = await call(message)
+        except BaseException as error:
+            if (
+                worker.phase != "refused"
+                or isinstance(error, asyncio.CancelledError | GeneratorExit)
+                or ends_app(error)
+            ):
+                raise
+            return NotYet(0.0)
+        finally:
+            worker.mark_handling()
+        return NotYet(0.0) if worker.phase == "refused" else result
+
+    return call_unless_refused
+
+
+def refuse() -> NoReturn:
+    """Raise `Refused` for the current call, so that its transaction is rolled back and its messages run again."""
+    CURRENT_WORKER.get().mark_refused()
+    raise Refused("the transaction is rolled back, and its messages are handled again")

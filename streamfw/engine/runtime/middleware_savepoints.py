@@ -1,0 +1,213 @@
+"""Undoes a failed call when middleware calls ``call_next`` again in the same transaction.
+
+That needs a savepoint, which would cost every message a round trip. So each middleware starts without them. When it
+first repeats a failed call that has used the transaction, all is rolled back and the message is handled again, from
+then on with savepoints.
+
+A savepoint cannot undo just one of several calls that overlap. So the message is handled again in that case too, and
+from then on the calls of that middleware run one at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import ContextVar
+from itertools import compress
+from typing import Final, NamedTuple
+
+from streamfw.contracts.store.sql import Undo
+from streamfw.contracts.store.transactions import UnitOfWork
+from streamfw.contracts.store.watch import StatementWatch
+from streamfw.message import Message, MessageBatch
+from streamfw.outcome.call_result import clear_undone, messages_of, own_successes, record_undone, without_plain_value
+from streamfw.outcome.reading import MAY_SUCCEED
+from streamfw.unit_of_work import current_unit
+from streamfw.vocabulary.dropped_outcomes import is_builtin_layer
+from streamfw.vocabulary.middleware import Middleware, Next
+
+from .lease_check import Refused, refuse
+
+_ABORTED: Final = "another call of this middleware has failed"
+
+
+def with_savepoint_guards(layers: Sequence[Middleware]) -> list[Middleware]:
+    """Return `layers` with the two layers of a `_SavepointGuard` around each middleware of the user."""
+    guarded: list[Middleware] = []
+    guard = None
+    for layer in layers:
+        if is_builtin_layer(layer):
+            guarded.append(layer)
+        else:
+            guard = _SavepointGuard(guard)
+            guarded += [guard.outside, layer, guard.inside]
+    return guarded
+
+
+class _FailedCall(NamedTuple):
+    """A failed call that has used the transaction.
+
+    - `savepoint`: the savepoint before the call, or None if it had none.
+    - `calls_of_orm`: how many handlers it has called through the ORM.
+    - `successes`: the messages that it has not failed.
+    - `before_undo`: what must run before it is rolled back.
+    """
+
+    savepoint: str | None
+    calls_of_orm: int
+    successes: list[Message]
+    before_undo: Undo | None
+
+
+class _MiddlewareCalls:
+    """The calls of ``call_next`` that one middleware makes for one message or batch."""
+
+    def __init__(self, unit: UnitOfWork, watch: StatementWatch, is_serialized: bool) -> None:
+        self._unit = unit
+        self._watch = watch
+        self.failure: _FailedCall | None = None  # the last failed call, until it is undone
+        self.lock = asyncio.Lock() if is_serialized else None  # only if the calls must run one at a time
+        self.running = 0  # the number of calls that run now
+        self.have_overlapped = False
+        self.are_aborted = False  # further calls are refused
+
+    async def call(self, message: Message | MessageBatch, call_next: Next, with_savepoint: bool) -> object:
+        """Undo the previous call if it has failed, and make the next one. Record that in `failure` if it fails too."""
+        if self.failure is not None:
+            await self._undo(self.failure)
+        clear_undone(messages_of(message))
+        savepoint = None
+        if with_savepoint or self._unit._cheap_savepoints or not self._unit._is_of_database:
+            savepoint = f"streamfw_call_{self._watch.uses}"
+            await self._execute(f"savepoint {savepoint}")
+        before_undo = None if self._unit.loan is None else self._unit.loan._begin_call()
+        uses_before = self._use_counts()
+        calls_before = self._orm_call_count()
+        succeeded = [False] * len(messages_of(message))  # one entry for each message
+        try:
+            result = await call_next(message)
+            succeeded = own_successes(message, without_plain_value(message, result))
+            return result
+        except MAY_SUCCEED as raised:
+            succeeded = own_successes(message, raised)
+            raise
+        finally:
+            if savepoint is not None:
+                self._unit._end_call()
+            may_have_written = savepoint is not None or any(succeeded) or self._use_counts() != uses_before
+            if not all(succeeded) and may_have_written:
+                successes = list(compress(messages_of(message), succeeded))
+                self.failure = _FailedCall(savepoint, self._orm_call_count() - calls_before, successes, before_undo)
+
+    async def keep_writes(self) -> None:
+        """Prepare the commit, although the middleware may have swallowed a failure."""
+        loan = self._unit.loan
+        if self.failure is None or not self.failure.calls_of_orm or loan is None:
+            return
+        await loan.keep_call()
+        if self.failure.successes:
+            await loan.flush_call()
+
+    async def abort(self) -> None:
+        """Refuse further calls, and wait for the calls that `gather` has left running, or they would write after the
+        rollback.
+        """
+        self.are_aborted = True
+        while self.running:  # noqa: ASYNC110 - rarely, and an event would cost every message
+            await asyncio.sleep(0.01)
+
+    async def _undo(self, failure: _FailedCall) -> None:
+        """Roll back to the savepoint of a failed call, and let the ORM forget that call."""
+        self.failure = None
+        record_undone(failure.successes)
+        if failure.before_undo is not None:
+            await failure.before_undo()
+        if failure.savepoint is None or not self._watch.has_savepoint(failure.savepoint):
+            return  # The middleware has rolled back further.
+        if (loan := self._unit.loan) is not None:
+            for _ in range(failure.calls_of_orm):
+                loan.calls -= 1
+                await loan.forget_call()
+        await self._execute(f"rollback to savepoint {failure.savepoint}")
+
+    async def _execute(self, sql: str) -> None:
+        """Run a statement about a savepoint, and report it to the transaction's watch."""
+        await self._unit.execute(sql, ())
+        self._watch.note(sql)
+
+    def _use_counts(self) -> tuple[int, int]:
+        """Return two counts that change if a handler uses the transaction, or adds a step for after its commit."""
+        return self._watch.uses, len(self._watch.steps)
+
+    def _orm_call_count(self) -> int:
+        return 0 if self._unit.loan is None else self._unit.loan.calls
+
+
+class _SavepointGuard:
+    """The two layers, `outside` and `inside`, around one middleware of one subscriber."""
+
+    def __init__(self, outer: _SavepointGuard | None) -> None:
+        self._self_and_outer: list[_SavepointGuard] = [self] if outer is None else [self, *outer._self_and_outer]
+        self._uses_savepoints = False  # set for good once the middleware has repeated a call that could not be undone
+        self._serializes_calls = False  # set for good once it has done so with overlapping calls
+        self._calls: ContextVar[_MiddlewareCalls] = ContextVar("streamfw_calls")
+
+    async def outside(self, message: Message | MessageBatch, call_next: Next) -> object:
+        """The layer before the middleware: track the calls for this message, and prepare the commit after a success."""
+        unit = current_unit()
+        if unit is None or unit.watch is None:
+            return await call_next(message)
+        calls = _MiddlewareCalls(unit, unit.watch, self._serializes_calls)
+        token = self._calls.set(calls)
+        try:
+            result = await call_next(message)
+        except (Exception, Refused) as raised:
+            if isinstance(raised, MAY_SUCCEED) and all(own_successes(message, raised)):
+                await calls.keep_writes()
+            elif calls.have_overlapped or calls.lock is not None:
+                await calls.abort()
+            raise
+        finally:
+            self._calls.reset(token)
+        if all(own_successes(message, without_plain_value(message, result))):
+            await calls.keep_writes()
+        return result
+
+    async def inside(self, message: Message | MessageBatch, call_next: Next) -> object:
+        """The layer behind the middleware, which runs for each of its calls of ``call_next``."""
+        calls = self._calls.get(None)
+        if calls is None:
+            return await call_next(message)
+        if calls.lock is not None:
+            await calls.lock.acquire()
+        calls.running += 1
+        calls.have_overlapped |= calls.running > 1
+        try:
+            if calls.are_aborted:
+                raise Refused(_ABORTED)
+            if calls.failure is not None:
+                self._refuse_unless_undoable(calls.failure)
+            return await calls.call(message, call_next, self._uses_savepoints)
+        finally:
+            calls.running -= 1
+            if calls.lock is not None:
+                calls.lock.release()
+
+    def _refuse_unless_undoable(self, failure: _FailedCall) -> None:
+        """Raise `Refused` if a failed call cannot be undone alone, and make sure that it can be at the next run.
+
+        It cannot if it had no savepoint, or if calls of this or an outer middleware have overlapped.
+        """
+        is_undoable = failure.savepoint is not None
+        for guard in self._self_and_outer:
+            calls = guard._calls.get(None)
+            if calls is None or not calls.have_overlapped:
+                continue
+            if calls.are_aborted:  # the worker may have another message by now
+                raise Refused(_ABORTED)
+            calls.are_aborted = True
+            guard._serializes_calls = True
+            is_undoable = False
+        if not is_undoable:
+            self._uses_savepoints = True
+            refuse()

@@ -1,0 +1,182 @@
+"""The object through which a source, and the other pumps of the app, steer and query a pump.
+
+A *pump* is the loop of one subscriber. This class only forwards to the pump's parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from streamfw.broker import Delivery
+from streamfw.contracts.solo import Solo
+from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.deprecated.members import renamed_method
+from streamfw.errors import BrokerError
+from streamfw.outcome import DeadLetter, Drop, Outcome
+
+from .key_handover import Handover
+from .outcome_dispatcher import OutcomeDispatcher
+from .prefetch_release import PrefetchRelease
+from .pump_lifecycle import Lifecycle
+from .pump_plan import PumpPlan
+from .worker_pauses import WorkerPauses
+
+COMMIT_TIMEOUT_SECONDS = 5.0  # how long `commit_finished` waits for the source
+
+
+@renamed_method("vouch", "claims_valid_for", look="check")
+@renamed_method("leaves_to_others", "defer_if_busy")
+class PumpController:
+    """Implements `PumpControl` and `SoloMember`. These two protocols describe the methods.
+
+    One object implements both, because a source identifies its pump to `Solo` by passing `Subscription.pump`.
+    """
+
+    def __init__(
+        self,
+        plan: PumpPlan,
+        solo: Solo,
+        lifecycle: Lifecycle,
+        dispatcher: OutcomeDispatcher,
+        pauses: WorkerPauses,
+        prefetch_release: PrefetchRelease,
+        handover: Handover,
+    ) -> None:
+        self.solo = solo
+        self.source: object = None  # set by `Pump.open`
+        # For the diagnosis: the argument of the source's latest call of `crowded`.
+        self.source_full_reason: str | None = None
+        # For the diagnosis: the source has deferred its last claim, because this process has used its share of a limit.
+        self.waits_for_share = False
+        self._plan = plan
+        self._lifecycle = lifecycle
+        self._dispatcher = dispatcher
+        self._handover = handover
+        self._pool = dispatcher.worker_pool
+        self._counters = dispatcher.counters
+        # The parts implement these methods themselves. Binding them here saves a call each time.
+        self.hold = pauses.pause_for_source
+        self.quiesce = pauses.quiesce
+        self.release = pauses.resume_for_source
+        self.cancel_ordered = pauses.cancel_ordered
+        self.take_back = pauses.take_back
+        self.take_waiting = pauses.take_waiting
+        self.pause_for_solo = pauses.pause_for_solo
+        self.resume_after_solo = pauses.resume_after_solo
+        self.freeze_retries = dispatcher.freeze_retries
+        self.pause_left = dispatcher.delay_left
+        self.postpone = dispatcher.postpone
+        self.keep_retry = dispatcher.keep_retry
+        self.give_back_unbegun = prefetch_release.release_unstarted
+        self.has_room_after = dispatcher.budget.has_room_after
+
+    # -- the callbacks that a source may set
+
+    @property
+    def on_crowded(self) -> Callable[[], None] | None:
+        return self._dispatcher.budget.on_crowded
+
+    @on_crowded.setter
+    def on_crowded(self, callback: Callable[[], None] | None) -> None:
+        self._dispatcher.budget.on_crowded = callback
+
+    @property
+    def on_idle(self) -> Callable[[], object] | None:
+        return self._dispatcher.on_idle
+
+    @on_idle.setter
+    def on_idle(self, callback: Callable[[], object] | None) -> None:
+        self._dispatcher.on_idle = callback
+
+    # -- queries
+
+    @property
+    def results(self) -> tuple[int, int]:
+        return self._counters.acked, self._counters.retried + self._counters.dead
+
+    @property
+    def held(self) -> tuple[int, int]:
+        return self._dispatcher.lanes.held, self._plan.held
+
+    @property
+    def stuck_letters(self) -> int:
+        return self._dispatcher.settler.stuck_letters
+
+    @property
+    def has_idle_worker(self) -> bool:
+        if not self._pool.has_idle_worker or self._pool.paused_buffer is not None:
+            return False
+        limiter = self._plan.limiter
+        return limiter is None or not limiter.share_is_used
+
+    @property
+    def template_is_occupied(self) -> bool:
+        quota_member = self._pool.quota_member
+        return quota_member is not None and quota_member.quota.is_saturated
+
+    def reserve_workers(self, wake: Callable[[], object]) -> int:
+        if self._pool.quota_member is None:
+            return self._plan.workers
+        return int(self._pool.quota_member.reserve(wake))
+
+    def in_handler(self) -> bool:
+        return CURRENT_WORKER.get(None) in self._pool.workers
+
+    def at_work(self) -> Sequence[Delivery]:
+        running = [
+            message for worker in self._pool.workers if worker.message is not None for message in worker.messages
+        ]
+        uncalled = [message for worker in self._pool.workers for message in worker.uncalled]
+        return [*running, *uncalled, *self._dispatcher.settler.not_yet_at_source]
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        return self._pool.before_handlers()
+
+    # -- reports and commands
+
+    def defer_if_busy(self, known: bool) -> bool:
+        limiter = self._plan.limiter
+        self.waits_for_share = limiter is not None and limiter.share_is_used
+        stays_at_source = known or (limiter is not None and limiter.keeps_jobs_at_source)
+        return self.waits_for_share or (stays_at_source and not self.has_idle_worker)
+
+    def fetch_failure(self) -> None:
+        self._dispatcher.budget.expects_failure = True
+        self._dispatcher.budget.wake_fetcher()
+
+    def crowded(self, why: str | None) -> None:
+        self.source_full_reason = why
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
+        return await self._handover.hand_over(seconds, gone)
+
+    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
+        self._handover.record_claims_valid(seconds)
+        self._pool.check_claims_after(self._plan.clock() + seconds, check)
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
+        self._dispatcher.budget.add_in_flight(1)
+        self._dispatcher.dispatch(delivery, self._plan.policy.outcome(delivery, outcome))
+
+    async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
+        if (recorder := self._plan.recorder) is None:
+            return outcome
+        recorded = recorder.record(delivery, outcome if self._plan.subscription.dead_letter else Drop(outcome.reason))
+        await recorder.store(())
+        return recorded if isinstance(recorded, DeadLetter) else outcome
+
+    def ended(self, outcome: Outcome, count: int) -> None:
+        if isinstance(outcome, DeadLetter):
+            self._counters.dead += count
+        else:
+            self._counters.dropped += count
+
+    async def commit_finished(self) -> None:
+        try:
+            async with asyncio.timeout(COMMIT_TIMEOUT_SECONDS):
+                await self._lifecycle.source.commit_finished()
+        except (BrokerError, TimeoutError):
+            # The source reports its own outage. The error must not reach the pump that waits in `Solo.enter`, which may
+            # use another broker.
+            pass

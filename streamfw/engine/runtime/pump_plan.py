@@ -1,0 +1,113 @@
+"""The plan of a pump (the loop of one subscriber), which the build of an app makes, and the pump's counters."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Protocol, TypeAlias
+
+import msgspec
+
+from streamfw.broker import Capabilities, Delivery, Settlement, Subscription
+from streamfw.features.limits.limiter import Limiter
+from streamfw.outcome import DeadLetter, Drop, Outcome
+from streamfw.outcome.policy import Policy
+from streamfw.vocabulary.declaration import Batch
+from streamfw.vocabulary.middleware import Call
+
+from .failure_streak import FailureStreak
+from .reachability import Reachability
+
+__all__ = ["CommitSharing", "FetchObserver", "OutcomeRecorder", "PumpCounters", "PumpPlan"]
+
+FetchObserver: TypeAlias = Callable[[Sequence[Delivery]], bool]
+"""Inspects the deliveries of a fetch, and returns whether it wants to see more."""
+
+
+class CommitSharing(msgspec.Struct, frozen=True):
+    """The settings of ``commit=SharedCommit(..)``.
+
+    Handlers share a commit for `within` seconds. `transaction` wraps the call of a group, whose size `PumpPlan.batch`
+    limits.
+    """
+
+    within: float
+    transaction: Callable[[Call], Call]
+
+
+class OutcomeRecorder(Protocol):
+    """Stores the outcomes of a pump's deliveries before their source learns them, as the records of jobs need.
+
+    The pump sets `ready` to the messages that wait for a worker.
+    """
+
+    ready: Iterable[Delivery]
+
+    def record(self, delivery: Delivery, outcome: Outcome) -> Outcome:
+        """Record any outcome but `ACK`, also if no handler has run. Return it, perhaps with more details."""
+
+    async def store(self, settlements: Sequence[Settlement]) -> None:
+        """Store what was recorded, and the acknowledgements among these. Raises `BrokerError`, and may be repeated."""
+
+
+class PumpPlan(msgspec.Struct, kw_only=True):
+    """Everything that the pump of one subscriber needs. It is decided at build."""
+
+    where: str  # names the subscriber in logs and errors
+    subscription: Subscription
+    capabilities: Capabilities
+    call: Call  # the handler inside all its layers
+    policy: Policy  # turns the result of a call into an outcome
+    workers: int = 1
+    batch: Batch | None = None
+    has_middleware: bool = False
+    transactional: bool = False  # the handler runs in a transaction
+    sharing: CommitSharing | None = None  # set if several handlers share a commit
+    # Decodes each body of a batch; None: the handler takes the messages.
+    decode: Callable[[object], object] | None = None
+    timeout: float | None = None  # seconds for one call
+    max_age: float | None = None  # seconds from a message's due time until it expires
+    expired: type[Drop | DeadLetter] | None = None  # what an expired message becomes; None: no message expires
+    prefetch: int | None = None  # the user's fixed size; None: it adapts
+    max_bytes: int = 64 * 1024 * 1024  # of all fetched bodies
+    held: int = 10_000  # how many messages may wait for a retry or a limit, or behind one that does
+    retries_hold_key: bool = True  # with an order, the later messages of a key wait behind a retry
+    stores_attempts: bool = False  # the broker promises that a message keeps its count when it leaves the process
+    limiter: Limiter | None = None
+    recorder: OutcomeRecorder | None = None
+    streak: FailureStreak | None = None
+    # Publishes a dead letter, for a source that cannot move one.
+    dead_letter: Callable[[Delivery, DeadLetter], Awaitable[None]] | None = None
+    watches: list[FetchObserver] = []  # those that have not ended; the pumps before and after a pause share the list
+    clock: Callable[[], float] = time.monotonic
+    reachability: Reachability = msgspec.field(default_factory=Reachability)
+
+
+class PumpCounters(msgspec.Struct):
+    """Counts of one pump. Updated once per group, or in rare cases.
+
+    - `settled`: settlements that the source accepted. `acked`: those for which a handler had acknowledged the message.
+    - `retried`, `dropped`, `dead`, `released`: outcomes, including retries in the process.
+    - `expired`: those among `dropped` and `dead` whose deadline had passed.
+    - `lost`: deliveries that no longer belonged to this process.
+    """
+
+    fetched: int = 0
+    settled: int = 0
+    acked: int = 0
+    retried: int = 0
+    dropped: int = 0
+    dead: int = 0
+    expired: int = 0
+    released: int = 0
+    lost: int = 0
+    reopened: int = 0
+
+    @classmethod
+    def sum(cls, counters: Iterable[PumpCounters]) -> PumpCounters:
+        """Return the sum of several pumps' counters."""
+        total = cls()
+        for addend in counters:
+            for name in cls.__struct_fields__:
+                setattr(total, name, getattr(total, name) + getattr(addend, name))
+        return total

@@ -1,0 +1,97 @@
+"""The queue in which due retries wait for a worker, before the other ready messages.
+
+Theory of operation
+    A retry that has waited in the process goes before the backlog, and behind the retries that were due earlier. The
+    queue is no separate list: it is the run of messages with `Delivery.has_turn` at the head of `WorkerPool.ready`.
+
+    Slow messages that fail again and again could keep the queue filled for ever. So when a message of the queue fails
+    while others wait there, one message of the backlog is admitted to the queue. If none is ready, one is fetched.
+
+    Only the first message of a lane (the deliveries of one key) joins the queue, so no message passes an earlier one of
+    its lane.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from streamfw.broker import Delivery
+
+from .key_lanes import Lanes
+from .worker_pool import WorkerPool
+
+MAX_SEARCHES_PER_ROUND: Final = 100  # searches of the backlog per round of the queue; each reads the whole queue
+
+
+class RetryQueue:
+    """The queue of due retries of one pump."""
+
+    def __init__(self, pool: WorkerPool, lanes: Lanes) -> None:
+        self._pool = pool
+        self._lanes = lanes
+        self._last_id = 0  # the `id` of the latest message that has joined
+        self._failures = 0  # since the last search of the backlog
+        self.needs_backlog_message = False  # a message of the backlog must be admitted, and none was ready
+
+    def append(self, delivery: Delivery, behind: Sequence[Delivery] = ()) -> None:
+        """Put a delivery at the end of the queue, followed by the later messages of its lane."""
+        pool = self._pool
+        if pool.paused_buffer is not None or pool.is_stopping:
+            pool.enqueue_first([delivery, *behind])
+            return
+        length = self._length()
+        pool.ready.rotate(-length)  # bring the end of the queue to the head, insert there, and rotate back
+        pool.enqueue_first([delivery, *behind])
+        pool.ready.rotate(length)
+        pool.retry_queue_bound = length + 1
+        self._last_id = id(delivery)
+
+    def _length(self) -> int:
+        """Return the length of the queue. Thousands may wait there, so the search begins at its last known end."""
+        ready = self._pool.ready
+        length = min(self._pool.retry_queue_bound, len(ready))
+        while length and not (id(ready[length - 1]) == self._last_id and ready[length - 1].has_turn):
+            length -= 1
+        while length < len(ready) and ready[length].has_turn:
+            length += 1
+        if length:
+            self._last_id = id(ready[length - 1])
+        self._pool.retry_queue_bound = length
+        return length
+
+    def record_failure(self) -> None:
+        """Record that a message of the queue has failed, and admit one of the backlog so that it does not starve."""
+        length = self._length()
+        self._failures += 1
+        if length and self._failures * MAX_SEARCHES_PER_ROUND >= length:
+            self._failures = 0
+            self.needs_backlog_message = not self._admit_from_backlog()
+
+    def admit_fetched(self) -> None:
+        """Admit a message of the fetch that has just arrived, because `needs_backlog_message` was set."""
+        self.needs_backlog_message = False
+        self._admit_from_backlog()
+
+    def _admit_from_backlog(self) -> bool:
+        """Move the first message of the backlog that could start into the queue. Return False if there is none."""
+        index = self._first_of_backlog()
+        if index is None:
+            return False
+        if self._pool.paused_buffer is None:
+            delivery = self._pool.ready[index]
+            del self._pool.ready[index]
+            delivery.has_turn = True
+            self.append(delivery)
+        return True
+
+    def _first_of_backlog(self) -> int | None:
+        """Return the index of the first ready message behind the queue whose lane is free, or None."""
+        ready = self._pool.ready
+        length = self._length()
+        lanes_in_queue = {delivery.lane for delivery in islice(ready, length)}
+        for index, delivery in enumerate(islice(ready, length, None), length):
+            if delivery.lane is None or not (delivery.lane in lanes_in_queue or delivery.lane in self._lanes.active):
+                return index
+        return None

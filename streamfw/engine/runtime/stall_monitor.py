@@ -1,0 +1,170 @@
+"""Finds subscribers and senders (components that send stored messages) that have stopped working for no known cause.
+
+Theory of operation
+    A subscriber is *stalled* if it is allowed to start a due message, has an idle worker, and yet starts nothing for
+    ``stall_timeout``. One task per app checks all subscribers `CHECKS_PER_TIMEOUT` times per timeout. The task reads
+    what the workers record anyway, so it adds no cost per message. Only if nothing has started or ended since the last
+    check does it query the due messages. These are either in the pump, or `Source.due_messages` finds them without
+    using `fetch`.
+
+    A health probe restarts a stalled process, so any doubt resets the measurement. An error or a late response is such
+    a doubt. So are due messages that differ from those of the last check, because then some process is taking them. The
+    exception is a lasting backlog of a subscriber without an order, because every working process would get some of
+    those messages.
+
+    The measurement adds up the planned intervals between checks instead of reading a clock. So a process that was
+    suspended for an hour does not count as stalled. Slow checks stretch the intervals, but no interval counts for more
+    than half of the timeout. That is because two checks can agree by chance, as when a failover gives an old id to a
+    new message.
+
+Because any doubt counts as healthy, these stalls go unnoticed:
+
+- The broker does not respond to the query for due messages. The subscriber's state is then usually ``away``.
+- Another process takes each message soon. On a database or Redis, the stall is still noticed if the subscriber has no
+  order and at least 20 messages are due at every check.
+- A RabbitMQ queue sends nothing while this process has unsettled messages. The same holds for an ordered queue, and for
+  one that others declare, while this process may be a standby.
+- The source belongs to a broker package that does not implement `Source.due_messages`.
+
+If a source polls rarely, the timeout is raised to twice its `Source.longest_poll`. For a source that claims rows, that
+is 2.6 times its poll interval.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import Final
+
+from streamfw.broker import Source
+from streamfw.component import Component, Sender
+from streamfw.contracts.supervisor import Supervisor
+from streamfw.util.printable import one_line
+from streamfw.util.quantities import age
+
+from .pump import Pump
+from .stall_evidence import StallEvidence
+
+logger = logging.getLogger("streamfw")
+CHECKS_PER_TIMEOUT: Final = 4
+_QUERY_TIMEOUT: Final = 10.0  # seconds for the response of a broker
+# An interval lasts this many times as long as a check, so that slow checks do not load the server.
+_INTERVAL_FACTOR: Final = 20
+
+
+class StallMonitor:
+    """Checks the pumps and senders of an app, after `start`. `timeout` is in seconds."""
+
+    def __init__(self, timeout: float, pumps: Callable[[], Sequence[Pump]], components: Sequence[Component]) -> None:
+        self._timeout = timeout
+        self._pumps = pumps
+        self._senders = [
+            (component, StallEvidence(component.progress)) for component in components if isinstance(component, Sender)
+        ]
+        self._interval = timeout / CHECKS_PER_TIMEOUT
+
+    def start(self, tasks: Supervisor) -> None:
+        """Check at intervals, until `tasks` is closed."""
+        tasks.repeat("looking for stalls", self._sleep_and_check)
+
+    def stall_reason(self, component: Component) -> str | None:
+        """Return why a component is stalled, or None. Thread-safe."""
+        return next((evidence.reason for sender, evidence in self._senders if sender is component), None)
+
+    async def _sleep_and_check(self) -> None:
+        await asyncio.sleep(self._interval)
+        started_at = time.monotonic()
+        await self.check(self._interval)
+        self._interval = min(
+            self._timeout, max(self._timeout / CHECKS_PER_TIMEOUT, _INTERVAL_FACTOR * (time.monotonic() - started_at))
+        )
+
+    async def check(self, waited: float) -> None:
+        """Check all pumps and senders once, `waited` seconds after the previous check.
+
+        The queries for due messages run concurrently, so that a back end can combine them.
+        """
+        waited = min(waited, self._timeout / 2)
+        checks = [self._check_pump(pump, waited) for pump in self._pumps() if not pump.stall_evidence.check_progress()]
+        checks += [self._check_sender(*pair, waited) for pair in self._senders if not pair[1].check_progress()]
+        await asyncio.gather(*checks)
+
+    async def _check_pump(self, pump: Pump, waited: float) -> None:
+        evidence = pump.stall_evidence
+        where = pump.plan.where
+        timeout = self._timeout
+        try:
+            tokens, fetched_id = await _due_messages_of(pump)
+        except Exception as error:  # the source reports its own outage
+            logger.debug("%s: its due messages are unknown: %r", where, error)
+            tokens = ()
+            fetched_id = None
+        if evidence.check_progress():
+            return
+        evidence.record_due(tokens, waited, any_order=pump.plan.subscription.ordered_by is None)
+        facts = f"nothing has begun for {age(evidence.seconds)}, although a worker is idle"
+        if fetched_id is not None:
+            evidence.declare_if_overdue(
+                where, timeout, f"{facts} and this process has fetched message {one_line(fetched_id)}"
+            )
+        elif tokens:
+            timeout = max(timeout, 2 * pump.source.longest_poll)
+            evidence.declare_if_overdue(where, timeout, f"{facts} and the broker has a due message for this process")
+
+    async def _check_sender(self, sender: Sender, evidence: StallEvidence, waited: float) -> None:
+        tokens: Collection[Hashable] = ()
+        try:
+            async with asyncio.timeout(_QUERY_TIMEOUT):
+                tokens = await sender.due_messages()
+        except Exception as error:  # the sender reports its own outage
+            logger.debug("%s: its due messages are unknown: %r", sender.describe(), error)
+        if not evidence.check_progress():
+            evidence.record_due(tokens, waited)
+            reason = f"nothing was sent for {age(evidence.seconds)}, although stored messages are due"
+            evidence.declare_if_overdue(sender.describe(), self._timeout, reason)
+
+
+async def _due_messages_of(pump: Pump) -> tuple[Collection[Hashable], str | None]:
+    """Return tokens that identify the messages that a pump should have started.
+
+    If the pump has already fetched these messages, also return the id of the first one.
+    """
+    if not _may_start(pump):
+        return (), None
+    pool = pump.worker_pool
+    occupied = pool.busy_workers or pump.lanes.held
+    # A source pauses the pump while it waits for running handlers, or for the other members of its group.
+    if pool.paused_buffer is not None and (pool.busy_workers or _may_wait_for_others(pump.source)):
+        return (), None
+    if fetched := pool.ready or pool.paused_buffer or (None if pool.busy_workers else pump.lanes.first_parked_queue()):
+        return [id(fetched[0])], fetched[0].message_id
+    # prefetch=, max_bytes= or held= allows no further fetch.
+    if occupied and pump.budget.capacity_signal.waiter is not None:
+        return (), None
+    async with asyncio.timeout(_QUERY_TIMEOUT):
+        tokens = await pump.source.due_messages()
+    return tokens if _may_start(pump) else (), None
+
+
+def _may_wait_for_others(source: Source) -> bool:
+    """Return whether a source may be waiting for the other members of its group.
+
+    A source reports such a wait as a state in its health. A source without its own `due_messages` was not written for
+    the detection of stalls, so it may be waiting without a report.
+    """
+    detects_stalls = getattr(source.due_messages, "__func__", None) is not Source.due_messages
+    return not detects_stalls or source.health().state is not None
+
+
+def _may_start(pump: Pump) -> bool:
+    """Return whether a worker is idle, and the core knows no reason to wait."""
+    pool = pump.worker_pool
+    limiter = pump.plan.limiter
+    if pump.state != "live" or pump.troubles or pump.control.solo.owner is not None:
+        return False
+    if limiter is not None and (limiter.waiting_count or limiter.share_is_used or limiter.waits_for_quota):
+        return False
+    fills_batch = any(worker.reserved and worker.message is None for worker in pool.workers)
+    return pool.busy_workers < pump.plan.workers and not fills_batch

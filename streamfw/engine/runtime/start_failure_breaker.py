@@ -1,0 +1,145 @@
+"""A circuit breaker that releases all messages if this process can start none of them.
+
+That happens, for example, when it gets no connection for their transactions.
+
+Theory of operation
+    After `TRIP_AFTER_SECONDS` without a started handler, the breaker *trips*: the waiting messages are released without
+    an attempt. The pump then cools down, so that other processes take them, and *probes* with one message. If that
+    cannot start either, it is released at the next check. The first started handler ends the probing. If the codec is
+    unavailable, the pump does not probe. After its cooldown, it fetches as usual for another `TRIP_AFTER_SECONDS`.
+
+    Only a database's queue gets its messages back. Other servers may count each probe: RabbitMQ towards the queue's
+    delivery limit, and NATS towards ``max_deliver``, after which it gives the message up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from typing import Protocol, runtime_checkable
+
+from streamfw.errors import CodecUnavailable
+from streamfw.observe.logs import SubscriberLog
+
+from .outcome_dispatcher import OutcomeDispatcher
+from .pump_lifecycle import Lifecycle
+from .pump_plan import PumpPlan
+from .troubles import STARTING_HANDLERS
+
+TRIP_AFTER_SECONDS = 10.0
+COOLDOWN_SECONDS = 3.0  # seconds between the release and the next probe
+
+
+@runtime_checkable
+class _HasShare(Protocol):
+    """A source that may own keys or permits, without which others cannot take its messages."""
+
+    def leave_share(self, seconds: float) -> None:
+        """Give up the share with its waiting messages, and take a new one after `seconds`."""
+
+
+class StartFailureBreaker:
+    """The breaker of one pump. `release_all` releases the pump's waiting messages."""
+
+    def __init__(
+        self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher, release_all: Callable[[], None]
+    ) -> None:
+        self._plan = plan
+        self._lifecycle = lifecycle
+        self._dispatcher = dispatcher
+        self._budget = dispatcher.budget
+        self._release_all = release_all
+        self._is_on_database = plan.capabilities.release and plan.capabilities.transactions
+        self._failing_since = math.inf  # infinite while handlers can start
+        self._outcomes_seen = 0  # the number of outcomes at the last check
+        self._releases_seen = 0  # when it last tripped; each failure to start counts as a release
+        self._timer: asyncio.TimerHandle | None = None  # the end of the current cooldown
+
+    def check(self) -> None:
+        """Trip if no handler could start for too long, and reset if one has started.
+
+        Call it about once per second while the pump has messages.
+        """
+        if not self._is_on_database or self._lifecycle.is_stopping:
+            return
+        if self._has_handler_started():
+            self._failing_since = math.inf
+            self._reset()
+        elif (
+            STARTING_HANDLERS in self._dispatcher.troubles
+            and self._dispatcher.counters.released != self._releases_seen
+            and self._budget.in_flight
+        ):
+            self._failing_since = min(self._failing_since, self._plan.clock())
+            if (
+                self._plan.clock() - self._failing_since >= TRIP_AFTER_SECONDS
+                and self._dispatcher.worker_pool.paused_buffer is None
+            ):
+                self._trip()
+        elif not self._budget.is_probing:
+            self._failing_since = math.inf
+
+    def _has_handler_started(self) -> bool:
+        """Return whether a handler has ended since the last check, or has started since the failures began."""
+        counters = self._dispatcher.counters
+        before = self._outcomes_seen
+        self._outcomes_seen = counters.acked + counters.retried + counters.dropped + counters.dead
+        if self._outcomes_seen != before:
+            return True
+        return any(
+            worker.is_busy and self._failing_since < worker.started_at < math.inf
+            for worker in self._dispatcher.worker_pool.workers
+        )
+
+    def _waits_for_codec(self) -> bool:
+        """Return whether handlers cannot start because their codec is unavailable. The pump does not probe then.
+
+        A codec may lack the schema of only one message. As the probe, that message would keep all others out.
+        """
+        trouble = self._dispatcher.troubles.get(STARTING_HANDLERS)
+        return trouble is not None and isinstance(trouble.__cause__, CodecUnavailable)
+
+    def _trip(self) -> None:
+        """Stop fetching, release the waiting messages, and schedule a probe."""
+        if not self._budget.is_probing and not self._waits_for_codec():
+            text = "no handler could begin for %g s: leaving the messages to other processes, and trying one at a time"
+            SubscriberLog(self._plan.where, self._plan.subscription)(logging.WARNING, text, TRIP_AFTER_SECONDS)
+        self._budget.is_probing = True
+        self._budget.block("stranded")
+        self._release_all()
+        self._releases_seen = self._dispatcher.counters.released
+        self._leave_share(COOLDOWN_SECONDS)
+        self._after_cooldown(self._resume_fetching)
+
+    def _resume_fetching(self) -> None:
+        """Let the pump fetch again: one message at a time while it probes, and otherwise as usual."""
+        if self._waits_for_codec():
+            self._budget.is_probing = False
+            self._failing_since = math.inf
+        self._budget.unblock("stranded")
+        self._budget.in_flight_before_probe = self._budget.in_flight
+        self._budget.wake_fetcher()
+        self._after_cooldown(self._forget_trouble)
+
+    def _forget_trouble(self) -> None:
+        if not self._budget.in_flight:  # No message is left that could show a recovery.
+            self._dispatcher.troubles.pop(STARTING_HANDLERS, None)
+
+    def _reset(self) -> None:
+        """End the probing, and fetch as usual at once."""
+        if self._budget.is_probing:
+            self._budget.is_probing = False
+            self._leave_share(0.0)
+            self._resume_fetching()
+
+    def _leave_share(self, seconds: float) -> None:
+        if isinstance(self._lifecycle.source, _HasShare):
+            self._lifecycle.source.leave_share(seconds)
+
+    def _after_cooldown(self, step: Callable[[], None]) -> None:
+        """Call `step` after `COOLDOWN_SECONDS`, instead of any step that was scheduled before."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(COOLDOWN_SECONDS, step)

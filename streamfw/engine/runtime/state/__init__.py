@@ -1,1 +1,0 @@
-"""The plan and the state that all parts of a pump read."""

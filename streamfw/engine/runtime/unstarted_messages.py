@@ -1,0 +1,81 @@
+"""Counts the due messages that a process has fetched and does not run, and finds their age.
+
+The work is done when an observer requests the figures, so messages do not pay for it.
+"""
+
+from __future__ import annotations
+
+import math
+
+from streamfw.broker import Delivery
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.observe.due_times import earliest_due
+from streamfw.observe.outbox_queues import outbox_wait
+from streamfw.util.clock import wall_time
+
+from .outcome_dispatcher import OutcomeDispatcher
+from .pump_plan import PumpPlan
+
+
+class UnstartedMessages:
+    """The messages of one pump that wait for a worker, behind a key, for a limit or for their batch.
+
+    A message does not tell when its retry became due, and an own table may have no column with a time. The age of such
+    a message counts from the first reading that has found it waiting.
+    """
+
+    def __init__(self, plan: PumpPlan, dispatcher: OutcomeDispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._pool = dispatcher.worker_pool
+        self._lanes = dispatcher.lanes
+        self._is_relay = outbox_wait(plan.subscription.name) is not None
+        self._is_own_table = isinstance(plan.subscription.source, QueueTable)
+        self._first_seen: dict[tuple[str, int], float] = {}  # by message id and attempt, in seconds since 1970
+
+    def count_and_age(self) -> tuple[int, float]:
+        """Return the number of these messages, and the seconds since the oldest became due. Thread-safe."""
+        now = wall_time()
+        messages = self._collect()
+        dated: list[Delivery] = []
+        first_seen: dict[tuple[str, int], float] = {}
+        for message in messages:
+            if self._has_due_time(message):
+                dated.append(message)
+            else:
+                key = message.message_id, message.attempt
+                first_seen[key] = self._first_seen.get(key, now)
+        self._first_seen = first_seen
+        earliest = min([now, self._earliest_due(dated), *first_seen.values()])
+        return len(messages), now - earliest
+
+    def _collect(self) -> list[Delivery]:
+        """Return the unstarted messages, each once.
+
+        Each collection is copied in one step, because this may be another thread.
+        """
+        pool = self._pool
+        lanes = self._lanes
+        messages = [*pool.ready, *(pool.paused_buffer or ())]
+        for parked in list(lanes.active.values()):
+            messages.extend(parked or ())
+        for worker in list(pool.workers):
+            messages.extend(worker.reserved)
+            # A row of the outbox waits until the broker has it, however often the relay tries.
+            if self._is_relay or worker.started_at == math.inf:
+                messages.extend(worker.messages)
+        messages.extend(lanes.delayed_deliveries(with_retries=self._is_relay))
+        if pool.postponed and not self._is_relay:
+            messages = [message for message in messages if not pool.postponed.delay_left(message)]
+        return list({id(message): message for message in messages if not message.lost}.values())
+
+    def _earliest_due(self, messages: list[Delivery]) -> float:
+        if self._is_own_table:  # the service may change a row's time, so its headers do not count
+            return min([row.due_again() for row in messages], default=math.inf)
+        return earliest_due(messages)
+
+    def _has_due_time(self, message: Delivery) -> bool:
+        """Return whether the message's own time says since when it is due. That of a retry does not."""
+        due_at = message.due_again() if self._is_own_table else message.timestamp
+        if due_at <= 0:
+            return False
+        return self._is_relay or (message.attempt == 1 and not self._dispatcher.known_retries.has_retried(message))

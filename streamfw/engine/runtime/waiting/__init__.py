@@ -1,1 +1,0 @@
-"""Deliveries that wait in the process, for their key or for a retry."""

@@ -1,1 +1,0 @@
-"""Watches all pumps of an app for stalls and for a blocked event loop."""

@@ -1,0 +1,374 @@
+"""Workers for handlers that take a list. They replace the loop of `WorkerPool`, and share the rest with it.
+
+A worker takes up to `Batch.size` messages. If it has fewer, it *lingers*: it waits `Batch.wait` seconds for more. It
+decodes each message and calls the handler once. A message that cannot be decoded is settled alone and leaves the batch.
+
+All messages of a batch have the same bundle (a partition of a log). Others stay ready. A batch takes the lanes (keys)
+of all its messages. It may contain several messages of one lane, in order. `streamfw.outcome` decides which of them
+come again. A message in `Policy.suspects` runs in a batch of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Coroutine, Hashable, Iterable, Sequence
+from typing import Any
+
+from streamfw.broker import Delivery, Settlement
+from streamfw.brokerkit.signal import Signal
+from streamfw.codec import KeyedDecoder, decoded, undecoded
+from streamfw.errors import CodecUnavailable
+from streamfw.message import MessageBatch
+from streamfw.outcome import ACK, NotYet, Outcome
+from streamfw.outcome.call_result import BATCH_CALL, BatchCall
+from streamfw.outcome.reading import Uncalled
+from streamfw.outcome.verdicts import Ending, Options, Verdict, keep_key_order
+
+from .key_lanes import Lanes
+from .pump_plan import PumpPlan
+from .worker_context import baseline_context, context_if_unchanged
+from .worker_pool import PoolCallbacks, WorkerPool, WorkerState
+
+__all__ = ["BatchWorkerPool"]
+
+
+class BatchWorkerPool(WorkerPool):
+    """A worker pool for batches."""
+
+    def __init__(
+        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+    ) -> None:
+        super().__init__(plan, lanes, events, settle_signal, settle_queue)
+        assert plan.batch is not None
+        self.batch = plan.batch
+        self.decode = plan.decode
+        # The handler's transaction commits a position in a log.
+        self._commits_position = plan.subscription.transactional and plan.capabilities.settlement == "positional"
+        self._transactional = plan.transactional
+        self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
+        self.hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
+        self._has_lingered = False  # The next batch has had its wait, and then found its template's workers busy.
+        # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
+        # into none of their batches are left for an idle worker.
+        self.lingering: set[Signal] = set()
+
+    def hurry(self) -> None:
+        """Let lingering workers start with the messages that they have."""
+        self.hurry_count += 1
+        while self.idle_signals:
+            self.idle_signals.pop().set()
+        self._wake_lingering()
+
+    def _wake_lingering(self) -> None:
+        for woken in self.lingering:
+            woken.set()
+
+    def enqueue(self, batch: Sequence[Delivery]) -> None:
+        """Put fetched messages behind all others. Lingering workers get them first."""
+        self._wake_lingering()
+        super().enqueue(batch)
+
+    def enqueue_first(self, deliveries: list[Delivery]) -> None:
+        """Put deliveries before all other ready ones. Lingering workers get them first."""
+        self._wake_lingering()
+        super().enqueue_first(deliveries)
+
+    def discard_unstarted(self) -> None:
+        """Start nothing more, and end the lingering."""
+        super().discard_unstarted()
+        self._wake_lingering()
+
+    @property
+    def has_idle_worker(self) -> bool:
+        """Whether a worker is idle. A worker that lingers for more messages counts too."""
+        return bool(self.idle_signals or self.lingering) and (
+            self.quota_member is None or not self.quota_member.is_waiting
+        )
+
+    def worker_loop(self, worker: WorkerState) -> Coroutine[Any, Any, None]:
+        return self._work_batches(worker)
+
+    async def _work_batches(self, worker: WorkerState) -> None:
+        """The loop of one worker: collect a batch, linger if it is not full, and handle it."""
+        initial_context = baseline_context()
+        suspects = self.policy.suspects
+        while True:
+            while not self.ready or (self.quota_member is not None and not self._has_quota()):
+                if self.is_stopping:
+                    return
+                await self.wait_for_work()
+            # The messages of this worker until the handler starts. A pause of the pool empties this list.
+            messages: list[Delivery] = []
+            worker.reserve(messages)
+            self._collect(messages)
+            if not messages:
+                continue
+            if self._has_lingered:
+                self._has_lingered = False
+            elif len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
+                await self._linger(messages)
+                if messages and not self._has_quota():
+                    self._has_lingered = True
+                    self.requeue(worker.take_reserved())
+                    continue
+            worker.take_reserved()
+            if self.ready and self.idle_signals:
+                self.wake()
+            if messages:
+                await self._handle_batch(worker, messages)
+                worker.finish_call()
+            if context_if_unchanged(initial_context) is None or worker.stop_reasons:
+                return self.replace_worker(worker)
+            if self.clock() > self._slice_ends_at:
+                await self._end_slice(worker)
+
+    def _collect(self, messages: list[Delivery]) -> None:
+        """Fill `messages` from the ready ones and take their lanes. Messages whose lane belongs to another worker are
+        parked there. Messages of another bundle stay ready."""
+        if not self.lanes.active and not self.policy.suspects and self._collect_plain(messages):
+            return
+        own_lanes = {message.lane for message in messages}
+        if self._collect_parked(messages, own_lanes):
+            self._collect_ready(messages, own_lanes)
+
+    def _collect_parked(self, messages: list[Delivery], own_lanes: set[Hashable]) -> bool:
+        """Add the messages that other workers have parked in this worker's lanes, because they came before the ready
+        ones.
+
+        Return False at a message that must run alone. A ready message would overtake it.
+        """
+        suspects = self.policy.suspects
+        for lane in own_lanes:
+            parked = self.lanes.active.get(lane)
+            while parked and len(messages) < self.batch.size:
+                if suspects and parked[0].message_id in suspects:
+                    return False
+                messages.append(parked.popleft())
+        return True
+
+    def _collect_ready(self, messages: list[Delivery], own_lanes: set[Hashable]) -> None:
+        """Add ready messages until the batch is full, and take their lanes. Stop at a message that must run alone."""
+        ready = self.ready
+        table = self.lanes.active
+        size = self.batch.size
+        suspects = self.policy.suspects
+        skipped: list[Delivery] = []
+        while ready and len(messages) < size:
+            message = ready.popleft()
+            lane = message.lane
+            if message.lost:
+                self._forget_lost(message)
+                continue
+            if messages and message.bundle != messages[0].bundle:
+                skipped.append(message)
+                continue
+            if suspects and messages and not suspects.isdisjoint([message.message_id, messages[0].message_id]):
+                skipped.append(message)
+                break
+            if lane is not None and lane not in own_lanes:
+                if lane in table:
+                    self.lanes.park(lane, message)
+                    continue
+                table[lane] = None
+                own_lanes.add(lane)
+            messages.append(message)
+        ready.extendleft(reversed(skipped))
+
+    def _collect_plain(self, messages: list[Delivery]) -> bool:
+        """Fill the batch from messages without lanes and of one bundle, at a third of the usual cost.
+
+        Return False, and take nothing, if there are other messages among them.
+        """
+        ready = self.ready
+        taken = [ready.popleft() for _ in range(min(self.batch.size - len(messages), len(ready)))]
+        if taken:
+            bundle = (messages or taken)[0].bundle
+            if [message for message in taken if message.lane is not None or message.bundle is not bundle]:
+                ready.extendleft(reversed(taken))
+                return False
+        messages += taken  # lost ones leave before the handler starts
+        return True
+
+    async def _linger(self, messages: list[Delivery]) -> None:
+        """Wait at most `Batch.wait` seconds for messages that fill the batch."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self.batch.wait
+        hurry_count = self.hurry_count
+        if self.ready and self.idle_signals:  # of another bundle
+            self.wake()
+        woken = Signal()
+        self.lingering.add(woken)
+        try:
+            await self._collect_until(messages, woken, deadline, hurry_count)
+        finally:
+            self.lingering.discard(woken)
+
+    async def _collect_until(self, messages: list[Delivery], woken: Signal, deadline: float, hurry_count: int) -> None:
+        """Collect arriving messages until the batch is full, `deadline` has come, or the pool hurries, pauses
+        or stops.
+        """
+        loop = asyncio.get_running_loop()
+        while (
+            len(messages) < self.batch.size
+            and self.hurry_count == hurry_count
+            and self.paused_buffer is None
+            and not self.is_stopping
+        ):
+            seconds_left = deadline - loop.time()
+            if seconds_left <= 0:
+                break
+            self._on_worker_idle()  # let more be fetched
+            await woken.wait_for(seconds_left)
+            self._collect(messages)
+
+    async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
+        """Check and decode a collected batch, call the handler, and settle each message."""
+        if self.clock() > self.skip_checks_until and not self.may_start(worker, messages):
+            return
+        lanes = self._lanes_of(messages)
+        owned = self._without_lost(messages)
+        options = self.policy.options_of_batch(self._transactional, self._retries_hold_key)
+        for_handler, values, endings = self._check_batch(worker, options, owned)
+        if for_handler and endings and self._commits_position:
+            owned = self._settle_before(for_handler[-1], owned, endings)
+        verdict: Verdict = []
+        if for_handler:
+            originals = list(map(self.snapshots.take, for_handler))
+            if endings:
+                worker.record_uncalled([message for message in owned if id(message) in endings])
+            result = await self._call_handler(worker, options, for_handler, values)
+            worker.record_uncalled(())
+            if result is None and not endings:
+                self._acknowledge(owned, lanes)
+                return
+            verdict = self.policy.verdict(options, for_handler, result, len(for_handler))
+            if not all(ending.succeeded for ending in verdict):
+                self.snapshots.restore_all(for_handler, originals)
+        if endings:
+            endings.update(zip(map(id, for_handler), verdict, strict=True))
+            verdict = keep_key_order(options, [endings[id(message)] for message in owned])
+        self._settle_batch(owned, self.policy.conclude(verdict), lanes)
+
+    def _lanes_of(self, messages: list[Delivery]) -> dict[Hashable, None]:
+        """Return the lanes of collected messages, as an ordered set."""
+        if not self.lanes.active:
+            return {}
+        return dict.fromkeys(message.lane for message in messages if message.lane is not None)
+
+    def _without_lost(self, messages: list[Delivery]) -> list[Delivery]:
+        """Forget the messages that this process has lost while they waited, and return the others."""
+        owned = [message for message in messages if not message.lost]
+        if len(owned) < len(messages):
+            for message in messages:
+                if message.lost:
+                    self._forget_lost(message)
+        return owned
+
+    def _check_batch(
+        self, worker: WorkerState, options: Options, messages: list[Delivery]
+    ) -> tuple[list[Delivery], list[object], dict[int, Ending]]:
+        """Separate the messages that have expired or cannot be decoded from those that go to the handler.
+
+        Return the messages for the handler, their values, and the results of the others by their `id`.
+        """
+        errors: dict[int, BaseException] = {}
+        for message in self.expiry.candidates(messages):
+            if (expired := self.expiry.outcome_if_expired(worker, message)) is not None:
+                errors[id(message)] = expired
+        values = self._decode_all(_without(messages, errors), errors)
+        if not errors:
+            return messages, values, {}
+        value_of = dict(zip(map(id, _without(messages, errors)), values, strict=True))
+        verdict = self.policy.verdict(options, messages, Uncalled(map(errors.get, map(id, messages))), len(messages))
+        endings = {id(ending.message): ending for ending in verdict if not ending.succeeded}
+        for_handler = _without(messages, endings)
+        return for_handler, [value_of[id(message)] for message in for_handler], endings
+
+    def _decode_all(self, messages: list[Delivery], errors: dict[int, BaseException]) -> list[object]:
+        """Return the values of the messages that can be decoded, and add the errors of the others to `errors`."""
+        decode = self.decode
+        if decode is None:
+            return list(messages)  # the handler takes the messages themselves, in its own list
+        try:
+            if not isinstance(decode, KeyedDecoder):
+                return [decode(message.body) for message in messages]
+        except Exception:
+            pass  # find the faulty body below
+        values: list[object] = []
+        for index, message in enumerate(messages):
+            try:
+                values.append(decoded(decode, message.body, message.key))
+            except CodecUnavailable as outage:  # the rest waits too, or it would overtake this message
+                errors.update(dict.fromkeys(map(id, messages[index:]), outage))
+                break
+            except Exception as error:
+                errors[id(message)] = undecoded(error, message.body)
+        return values
+
+    def _settle_before(self, last: Delivery, messages: list[Delivery], endings: dict[int, Ending]) -> list[Delivery]:
+        """Settle the messages before `last` that have `endings`, and return all other messages. The batch's transaction
+        commits the position behind `last`, so the commit waits for these settlements."""
+        last_index = [id(message) for message in messages].index(id(last))
+        earlier = [message for message in messages[:last_index] if id(message) in endings]
+        self._settle_batch(earlier, self.policy.conclude([endings[id(message)] for message in earlier]), {})
+        return _without(messages[:last_index], endings) + messages[last_index:]
+
+    async def _call_handler(
+        self, worker: WorkerState, options: Options, messages: list[Delivery], values: list[object]
+    ) -> object:
+        """Call the handler with a batch, and return what it returns or raises."""
+        if self.policy.suspects and len(messages) == 1:
+            self.policy.suspects.discard(messages[0].message_id)
+        batch = MessageBatch(list(messages), values)
+        worker.start_call(batch, self.clock())
+        worker.share_call_number()
+        token = BATCH_CALL.set(BatchCall(options))
+        try:
+            result = await self.call(batch)
+        except BaseException as error:
+            result = self.result_of_error(worker, error)
+        if not worker.stop_reasons:  # a coroutine that is being closed has left its context
+            BATCH_CALL.reset(token)
+        return result
+
+    def _acknowledge(self, messages: list[Delivery], lanes: dict[Hashable, None]) -> None:
+        """Acknowledge a whole batch. The short form of `_settle_batch`."""
+        self._settle_queue += [Settlement(message, ACK) for message in messages]
+        self._settle_signal.set()
+        if not self.is_stopping:
+            self._free_lanes(lanes)
+
+    def _settle_batch(self, messages: list[Delivery], outcomes: list[Outcome], lanes: dict[Hashable, None]) -> None:
+        """Settle each message. The batch gives up its `lanes`, except those of retried messages."""
+        # The later messages of each lane whose message stays for a retry.
+        behind_retry: dict[Hashable, list[Delivery]] = {}
+        not_yet: list[tuple[Delivery, Outcome]] = []
+        for message, outcome in zip(messages, outcomes, strict=True):
+            lane = message.lane
+            if lane is not None and lane in behind_retry:
+                behind_retry[lane].append(message)
+            elif outcome is ACK:
+                self._settle_queue.append(Settlement(message, ACK))
+            elif lane is None and isinstance(outcome, NotYet):
+                not_yet.append((message, outcome))
+            elif self._dispatch(message, outcome) and lane is not None:
+                behind_retry[lane] = []
+        for message, outcome in reversed(not_yet):  # each returns to the front, so this keeps their order
+            self._dispatch(message, outcome)
+        self._settle_signal.set()
+        if self.is_stopping:
+            return  # everything unsettled is left to the source
+        for lane, behind in behind_retry.items():
+            # The retried message keeps the lane. Those behind it in this batch go before the parked ones.
+            self.lanes.park_first(lane, behind)
+        self._free_lanes(lane for lane in lanes if lane not in behind_retry)
+
+    def _free_lanes(self, lanes: Iterable[Hashable]) -> None:
+        """Give up lanes, and make their parked messages the next ready ones."""
+        for lane in lanes:
+            self.enqueue_first(list(self.lanes.active.pop(lane, None) or ()))
+
+
+def _without(messages: list[Delivery], ids: Collection[int]) -> list[Delivery]:
+    """Return the messages whose `id` is not among `ids`."""
+    return [message for message in messages if id(message) not in ids] if ids else messages

@@ -1,0 +1,202 @@
+"""Workers whose single-message handlers share a transaction.
+
+Theory of operation
+    A worker takes a group of ready messages with their lanes (keys), calls their handlers one after another in one
+    transaction, and commits. It never waits for more messages. When the time is up, it commits early and requeues the
+    rest.
+
+    A group has only one outcome: all acknowledged. Anything else rolls it back and counts for nothing, because sharing
+    may have caused it, by a lock or by what an earlier handler left behind. The messages are requeued in order, and the
+    one that failed then runs in a transaction of its own, where its outcome counts. If the commit failed, all of them
+    do. Savepoints would save the repetition, but cost every message a round trip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from contextvars import copy_context
+from typing import Final, cast
+
+from streamfw.broker import Delivery, Settlement, UnitOfWork
+from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.store.transactions import LOCK_WAIT
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.message import MessageBatch
+from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
+from streamfw.outcome.policy import MAX_REMEMBERED_MESSAGES
+from streamfw.util.clock import wall_time
+
+from .key_lanes import Lanes
+from .pump_plan import PumpPlan
+from .worker_context import context_if_unchanged
+from .worker_pool import PoolCallbacks
+from .worker_pool_batches import BatchWorkerPool
+
+logger = logging.getLogger("streamfw")
+CONTENTION_SECONDS: Final = 20 * LOCK_WAIT  # seconds without sharing, after a group may have failed on a lock
+
+
+class SharedWorkerPool(BatchWorkerPool):
+    """A worker pool for ``commit=SharedCommit(..)``."""
+
+    def __init__(
+        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+    ) -> None:
+        super().__init__(plan, lanes, events, settle_signal, settle_queue)
+        assert plan.sharing is not None
+        self._group_seconds = plan.sharing.within
+        self._call_in_transaction = plan.sharing.transaction(self._call_each)
+        self._group_size = self.batch.size  # the current limit of a group; it adapts to the handlers' speed
+        self._run_alone_ids: set[str] = set()  # message ids, because the source may deliver a message again
+        self._contended_until = -math.inf  # no transaction is shared before this time
+
+    def _collect(self, messages: list[Delivery]) -> None:
+        """Take a group of ready messages with their lanes, and leave idle workers their share.
+
+        A message that is retried, lost or expired, or that has failed in a group, is taken alone.
+        """
+        ready = self.ready
+        active_lanes = self.lanes.active
+        run_alone_ids = self._run_alone_ids
+        size = min(self._group_size, math.ceil(len(ready) / (1 + len(self.idle_signals) + self._is_spare_waking)))
+        if self.paused_buffer is not None or self.clock() < self._contended_until:
+            size = 1
+        own_lanes = set()
+        while ready and len(messages) < size:
+            message = ready[0]
+            lane = message.lane
+            if lane is not None and lane in active_lanes and lane not in own_lanes:
+                self.lanes.park(lane, ready.popleft())
+                continue
+            may_expire = self.expiry.checks_all or (message.may_expire and message.raw_headers is not None)
+            if (
+                message.attempt > 1
+                or message.lost
+                or (run_alone_ids and message.message_id in run_alone_ids)
+                or (may_expire and self._has_expired(message))
+            ):
+                if messages:
+                    return
+                size = 1
+            if lane is not None:
+                active_lanes[lane] = None
+                own_lanes.add(lane)
+            messages.append(ready.popleft())
+
+    def _has_expired(self, message: Delivery) -> bool:
+        return (deadline := self.expiry.deadline(message)) < math.inf and deadline < wall_time()
+
+    async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
+        """Run a group or a single message, settle the messages that have an outcome, and requeue the others."""
+        started_at = self.clock()
+        if started_at > self.skip_checks_until and not self.may_start(worker, messages):
+            return
+        lanes = self._lanes_of(messages)
+        first = messages[0]
+        if len(messages) > 1:
+            outcomes = await self._call_group(worker, messages)
+        elif first.lost:
+            self._forget_lost(messages.pop())
+            outcomes = []
+        elif (
+            self.expiry.candidates(messages) and (expired := self.expiry.outcome_if_expired(worker, first)) is not None
+        ):
+            outcomes = [self.policy.outcome(first, expired)]
+        else:
+            outcomes = [await self._call_alone(worker, first)]
+            self._resize(1, started_at)
+        self._settle_batch(messages[: len(outcomes)], outcomes, lanes)
+        self.enqueue_first(messages[len(outcomes) :])
+
+    def _resize(self, handled: int, started_at: float) -> None:
+        """Limit the next group to what fits into its time, because other workers cannot start the rest."""
+        fitting = self._group_seconds * handled / max(self.clock() - started_at, 1e-6)
+        self._group_size = min(self.batch.size, 2 * self._group_size, math.ceil(fitting))
+
+    async def _call_alone(self, worker: WorkerState, message: Delivery) -> Outcome:
+        """Run one message in a transaction of its own, and return its outcome."""
+        self._run_alone_ids.discard(message.message_id)
+        snapshot = self.snapshots.take(message)
+        worker.start_call(message, self.clock())
+        try:
+            result = await self.call(message)
+        except BaseException as error:
+            result = self.result_of_error(worker, error)
+        return self._decide(worker, message, snapshot, result)
+
+    async def _call_group(self, worker: WorkerState, messages: list[Delivery]) -> list[Outcome]:
+        """Run a group in one transaction. Return the outcomes of the committed messages, which are the first ones.
+
+        After a rollback, the result is empty, and the next groups are half as large.
+        """
+        snapshots = list(map(self.snapshots.take, messages))
+        worker.start_call(MessageBatch(list(messages), []), self.clock())
+        group = MessageBatch(list(messages), [])
+        try:
+            result = await self._call_in_transaction(group)
+        except KeyboardInterrupt as error:
+            worker.record_stop("spoiled")
+            result = RELEASE
+            self._on_failure(error)
+        except BaseException as error:
+            if isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not worker.task:
+                raise  # the worker's coroutine is being closed
+            result = type(error)
+        if result is ACK or result is SETTLED:
+            return [self.policy.outcome(message, result) for message in group.messages]
+        self.snapshots.restore_all(messages, snapshots)
+        logger.debug("%s: a shared transaction was rolled back: %r", self._where, result)
+        if len(self._run_alone_ids) > MAX_REMEMBERED_MESSAGES:
+            self._run_alone_ids.clear()
+        self._run_alone_ids.update(message.message_id for message in group.messages)
+        self._group_size = max(1, self._group_size // 2)
+        if self.clock() - worker.started_at >= LOCK_WAIT:
+            self._contended_until = self.clock() + CONTENTION_SECONDS
+        return []
+
+    async def _call_each(self, group: MessageBatch) -> Outcome:
+        """Call the handlers in the open transaction. `group` keeps the handled messages, or the one that failed."""
+        worker = CURRENT_WORKER.get()
+        messages = cast("list[Delivery]", group.messages)
+        started_at = self.clock()
+        expirable = self.expiry.candidates(messages)
+        worker.finish_shared_call()
+        initial_context = copy_context()
+        for count, message in enumerate(messages, 1):
+            succeeded = False
+            try:
+                if not message.lost and not (expirable and self._has_expired(message)):
+                    succeeded = await self._call_in_group(worker, group.unit, message)
+            finally:
+                if not succeeded:
+                    messages[:] = [message]
+            if not succeeded:
+                return RELEASE
+            worker.restart_clock()
+            is_time_up = (
+                worker.started_at - started_at >= self._group_seconds or worker.started_at > self.skip_checks_until
+            )
+            if (
+                is_time_up
+                or self.paused_buffer is not None
+                or self.is_stopping
+                or context_if_unchanged(initial_context) is None
+            ):
+                del messages[count:]
+        self._resize(len(messages), started_at)
+        return ACK
+
+    async def _call_in_group(self, worker: WorkerState, unit: UnitOfWork, message: Delivery) -> bool:
+        """Call one handler of a group, and return whether the group can still commit."""
+        worker.start_call(worker.message, worker.started_at, message)
+        message.unit = unit
+        try:
+            result = await self.call(message)
+        finally:
+            message.unit = None
+            worker.finish_shared_call()
+        # A handler may have caught the error of a lock that only the sharing has caused.
+        waited = unit.watch is not None and unit.watch.waited
+        return result is ACK and not worker.stop_reasons and not waited and not unit.was_ended()

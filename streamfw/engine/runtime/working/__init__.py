@@ -1,1 +1,0 @@
-"""The workers, which take ready deliveries and call their handlers."""

@@ -1,0 +1,185 @@
+"""Decides at build where each limit of a subscriber is counted, and makes the subscriber's `Limiter`.
+
+A limit is counted in the process alone, divided among processes by the subscriber's source, or kept in a store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+
+from streamfw.broker import Broker, Capabilities, Connection
+from streamfw.brokerkit.store.store_name import SET_STORE_HINT
+from streamfw.contracts.limits import Limit, NamedLimit, PermitStore, RateStore, limits_of
+from streamfw.vocabulary.declaration import Declaration
+
+from .limiter import Limiter
+from .local_rates import MemoryRates
+from .locks import create_limiter
+from .reservations import Reservations, SharedLimit
+
+__all__ = ["LimitSetup", "find_shared_limits"]
+
+
+def find_shared_limits(
+    declared: Sequence[Declaration],
+    brokers: Mapping[str, Broker],
+    connection: Callable[[str], Connection],
+    *,
+    app_name: str,
+    app_store: str | None,
+    warn: Callable[[str], None],
+) -> dict[tuple[int, int], SharedLimit]:
+    """Return the limits that subscribers share, by the `id` of the handler and of the limit.
+
+    `declared` includes the subscribers of other processes, so that all find the same name and store. `connection`
+    returns the connection of a broker while the app runs.
+    """
+    shared: dict[tuple[int, int], SharedLimit] = {}
+    for limit, subscribers in _counting_together(declared, warn):
+        if isinstance(limit, NamedLimit):
+            named = SharedLimit(limit.name, partial(connection, subscribers[0].broker_name), MemoryRates())
+            shared.update({(id(declaration.handler), id(limit)): named for declaration in subscribers})
+            continue
+        spans_subscriptions = subscribers[0].template is not None and limit.shared is not False
+        if len(subscribers) == 1 and not spans_subscriptions:
+            continue
+        own_brokers = [declaration.broker_name for declaration in subscribers]
+        durable = [name for name in own_brokers if name not in brokers or not brokers[name].process_local]
+        candidates = () if limit.each_process else (limit.store, app_store, *(durable or own_brokers))
+        rate_stores = [name for name in filter(None, candidates) if name in brokers and brokers[name].offers(RateStore)]
+        # The first candidate that other processes can see, or else the first one.
+        store = min(rate_stores, key=lambda name: brokers[name].process_local, default=None)
+        if store is None and not limit.each_process:
+            description = " and ".join(
+                f"the subscriptions of {declaration.where}" if declaration.template else declaration.where
+                for declaration in subscribers
+            )
+            warn(
+                f"{description} share limit={limit!r} only within each process, because no database keeps "
+                f"it{SET_STORE_HINT}"
+            )
+        store_connection = None if store is None else partial(connection, store)
+        position = list(_limits_by_id(subscribers[0])).index(id(limit))
+        shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {position}", store_connection, MemoryRates())
+        shared.update({(id(declaration.handler), id(limit)): shared_limit for declaration in subscribers})
+    return shared
+
+
+def _limits_by_id(declaration: Declaration) -> dict[int, Limit]:
+    """Return the limits in a subscriber's ``limit=`` by their `id`, in order. Wrong entries are skipped."""
+    entries = declaration.limit if isinstance(declaration.limit, Sequence) else [declaration.limit]
+    return {id(entry): entry for entry in entries if isinstance(entry, Limit)}
+
+
+def _counting_together(
+    declared: Sequence[Declaration], warn: Callable[[str], None]
+) -> Iterator[tuple[Limit, list[Declaration]]]:
+    """Yield each limit with the subscribers that count as one under it; see `Limit.shared`."""
+    users: dict[int, tuple[Limit, list[list[Declaration]]]] = {}
+    for declaration in sorted(declared, key=lambda declaration: declaration.where):
+        for limit in _limits_by_id(declaration).values():
+            groups = users.setdefault(id(limit), (limit, []))[1]
+            for group in groups:
+                if limit.shared or (limit.shared is None and group[0].handler == declaration.handler):
+                    group.append(declaration)
+                    break
+            else:
+                groups.append([declaration])
+    for limit, groups in users.values():
+        if limit.shared is None and len(groups) > 1:
+            warn(
+                f"{groups[0][0].where} and {groups[1][0].where} have the same object limit={limit!r}, but each "
+                "function counts by itself: add shared=True to count them together, or shared=False to keep them apart"
+            )
+        for group in groups:
+            yield limit, group
+
+
+class LimitSetup:
+    """The limits of one subscriber. Those that its source cannot enforce are kept in the app's `store`."""
+
+    def __init__(
+        self, declaration: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str | None
+    ) -> None:
+        self._where = declaration.where
+        self._limits = limits_of(declaration.limit)
+        self._brokers = brokers
+        broker = brokers[declaration.broker]
+        supported_kinds = capabilities.limits
+        broker_stores_rates = broker.offers(RateStore)
+        if store is not None and broker.process_local and not brokers[store].process_local:
+            # A broker in memory cannot count for other processes, so the app's store takes over.
+            broker_stores_rates = False
+            supported_kinds = frozenset()
+        # The kinds of limits ("group", "key") that the source cannot enforce.
+        self._unsupported_kinds = {
+            limit.kind for limit in self._limits if limit.kind is not None and limit.kind not in supported_kinds
+        }
+        self._with_named_store = [limit for limit in self._limits if limit.store is not None]
+        # The name of the broker that stores the rates, if any.
+        self._rate_store = (
+            self._with_named_store[0].store
+            if self._with_named_store
+            else declaration.broker
+            if broker_stores_rates
+            else store
+        )
+        self._broker_has_permits = broker_stores_rates and "group" in supported_kinds and broker.offers(PermitStore)
+        self._handler_id = id(declaration.handler)
+        self._broker = declaration.broker
+        self._store = store
+
+    def make_limiter(
+        self, connection: Callable[[str], Connection], shared_in_app: Mapping[tuple[int, int], SharedLimit]
+    ) -> Limiter | None:
+        """Return the limiter, if there are limits. `connection` returns that of a broker while the app runs."""
+        shared = {
+            limit_id: shared_limit
+            for (handler_id, limit_id), shared_limit in shared_in_app.items()
+            if handler_id == self._handler_id
+        }
+        shared = {id(limit): shared[id(limit)] for limit in self._limits if id(limit) in shared}
+        needs_own_store = any(
+            limit.is_shared_rate or limit.kind in self._unsupported_kinds
+            for limit in self._limits
+            if id(limit) not in shared
+        )
+        store_name = self._rate_store or self._broker
+        if self._broker_has_permits and store_name in self._brokers and self._brokers[store_name].process_local:
+            store_name = self._broker  # other processes have other memory
+        store = partial(connection, store_name) if needs_own_store else None
+        broker = partial(connection, self._broker) if self._broker_has_permits else None
+        reservations = Reservations(self._where, store, shared, broker)
+        return create_limiter(self._limits, reservations, self._unsupported_kinds) if self._limits else None
+
+    def useful_workers(self, workers: int) -> int:
+        """Return how many of the workers can run at once. Further ones would keep messages from free processes."""
+        counts = [
+            limit.count for limit in self._limits if limit.each_process and limit.per is None and limit.by is None
+        ]
+        return min([workers, *counts])
+
+    def from_store(self) -> Iterator[str]:
+        """Yield what the app's store keeps; see `BuiltSubscriber.from_store`."""
+        if self._rate_store == self._store != self._broker:
+            if self._unsupported_kinds:
+                yield "limit"
+            if any(limit.is_shared_rate for limit in self._limits):
+                yield "rate"
+
+    def mistakes(self) -> Iterator[str]:
+        """Yield the limits that cannot be enforced, and the mistakes in the stores that they name."""
+        for limit in self._limits:
+            if limit.kind in self._unsupported_kinds and self._store is None:
+                remedy = "each_process=True keeps it in each process"
+                yield f"limit={limit!r}: the broker cannot keep it over all processes; {remedy}{SET_STORE_HINT}"
+        stores = [name for name, broker in self._brokers.items() if broker.offers(RateStore)]
+        for limit in self._with_named_store:
+            if limit.store not in stores:
+                here = ", ".join(stores) or "none"
+                yield f"limit={limit!r}: store= needs the name of a broker on a database or in memory (here: {here})"
+            elif limit.store != self._rate_store:
+                yield (
+                    f"limit={limit!r}: the rates of a subscriber have one store, and another names {self._rate_store!r}"
+                )

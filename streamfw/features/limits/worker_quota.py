@@ -1,0 +1,145 @@
+"""Shares the `workers` of a template among its subscriptions.
+
+A template is a subscriber with placeholders in its name, for which the app adds subscriptions while it runs. Each
+subscription has its own pump, and a `QuotaMember` that requests a worker from the quota before a handler starts.
+
+A member is in the queue only once, however many of its messages wait. A free worker goes to the subscription with the
+fewest running handlers, and among equals to the one that has waited longest. It is then that member's *turn*. So
+neither many nor slow messages starve the others.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from heapq import nsmallest
+from itertools import islice
+from typing import Final, Protocol
+
+from streamfw.contracts.worker_state import WorkerState
+
+from .fetch_queue import FetchQueue
+
+_FETCH_AHEAD_SECONDS: Final = 0.1  # how much work is fetched ahead
+_LATEST_CALL_WEIGHT: Final = 0.1  # in the moving mean of the duration
+_MIN_CALL_SECONDS: Final = 1e-5  # the least that a call counts
+_MAX_CALL_SECONDS: Final = 1.0  # the most that a call counts, so that the mean soon forgets a single slow call
+# Seconds. It is longer than the interval at which a source checks `WorkerQuota.is_saturated`, so that the source
+# notices each handler that ends.
+_SATURATED_AFTER: Final = 0.3
+
+
+class Contender(Protocol):
+    """A subscription, as the quota sees it. `QuotaMember` implements and describes the methods."""
+
+    @property
+    def waiting_calls(self) -> int: ...
+
+    def slots(self) -> list[WorkerState]: ...
+
+    def offer_turn(self) -> None: ...
+
+
+class WorkerQuota:
+    """The workers of one template: at most `size` handlers run at the same time, and `free` more may start."""
+
+    def __init__(self, size: int) -> None:
+        self.free = size
+        self.fetch_queue = FetchQueue(size, self.has_capacity)
+        self._running = Counter[Contender]()  # the number of running handlers, for each member that has any
+        self._queue: dict[Contender, None] = {}  # the members that wait for a worker, as an ordered set
+        self._size = size
+        self._last_start_at = -math.inf
+        self._last_end_at = -math.inf
+        self._mean_duration: float | None = None  # of a call, in seconds; None before the first has ended
+
+    def request_worker(self, member: Contender) -> bool:
+        """Join the queue, and return whether it is this member's turn."""
+        self._queue[member] = None
+        return len(self._queue) <= self.free or member in self._next_members()
+
+    def withdraw(self, member: Contender) -> None:
+        """Leave the queue, and offer the turn to the next members."""
+        if member in self._queue:
+            del self._queue[member]
+            self._offer_turns()
+
+    def acquire_worker(self, member: Contender) -> None:
+        """Take a worker for one handler of the member whose turn it is."""
+        self.free -= 1
+        self._last_start_at = time.monotonic()
+        self._running[member] += 1
+        self.withdraw(member)
+
+    def release_worker(self, member: Contender) -> None:
+        """Free the worker of a handler that has ended, and offer it to the next member."""
+        self.free += 1
+        self._last_end_at = time.monotonic()
+        self._running[member] -= 1
+        if not self._running[member]:
+            del self._running[member]
+        self._offer_turns()
+
+    def running_of(self, member: Contender) -> int:
+        """Return the number of a member's running handlers."""
+        return self._running.get(member, 0)
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether all workers are busy, and no handler has ended for a moment."""
+        return not self.free and time.monotonic() > self._last_end_at + _SATURATED_AFTER
+
+    def slots(self) -> list[WorkerState]:
+        """Return the worker tasks of all subscriptions that have running handlers. Thread-safe."""
+        return [slot for member in list(self._running) for slot in member.slots()]
+
+    def record_duration(self, seconds: float) -> None:
+        """Record for how long a call has had its worker."""
+        seconds = min(seconds, _MAX_CALL_SECONDS)
+        if self._mean_duration is None:
+            self._mean_duration = seconds
+        self._mean_duration += _LATEST_CALL_WEIGHT * (seconds - self._mean_duration)
+
+    @property
+    def calls_ahead(self) -> int:
+        """The number of handler calls whose messages may be fetched ahead of the workers.
+
+        It is computed from the duration of the calls, and not from their rate. The rate falls with small fetches, and
+        would then keep the fetches small.
+        """
+        if self._mean_duration is None:
+            return 0
+        all_busy_for = 0.0 if self.free else time.monotonic() - self._last_start_at
+        duration = max(self._mean_duration, all_busy_for, _MIN_CALL_SECONDS)
+        return max(0, int(self._size * _FETCH_AHEAD_SECONDS / duration) - self._size)
+
+    def has_capacity(self) -> bool:
+        """Return whether the messages of a further call may be fetched; see `FetchQueue`."""
+        return self.capacity(at_least=0) > 0
+
+    def capacity(self, at_least: int) -> int:
+        """Return for how many further calls messages may be fetched, which may be negative.
+
+        The result is never below `at_least`, so that a long queue need not be counted to its end.
+        """
+        remaining = self.free + self.calls_ahead
+        for member in self._queue:
+            remaining -= member.waiting_calls
+            if remaining <= at_least:
+                return at_least
+        return remaining
+
+    def _next_members(self) -> list[Contender]:
+        """Return the members whose turn it is: one for each free worker, those with the fewest running
+        handlers first.
+        """
+        if not self.free:
+            return []
+        # This many include enough members without a handler, so the rest of a long queue need not be searched.
+        head = islice(self._queue, self.free + len(self._running))
+        return nsmallest(self.free, head, key=self.running_of)
+
+    def _offer_turns(self) -> None:
+        for member in self._next_members():
+            member.offer_turn()

@@ -1,0 +1,232 @@
+"""Marks of publishes, by which a subscriber skips the copies that streamfw's own senders make.
+
+Theory of operation
+    The relay of an outbox and `Tracked` send a message again if they do not know that it has arrived. The message id
+    cannot identify such a copy, because a publisher may give one id to several messages. So each publish gets a random
+    *stamp* when it is stored, and all its copies have that stamp in a header. Each *send* of it also gets a random
+    label, in another header. The marks are rows of the inbox's table.
+
+    Only a message with the stamp of a marked publish and *another* label is a copy. The same label means that something
+    else has repeated the headers: a handler that passes them on, or a service that resets or copies a row of its table.
+
+    A handler whose transaction also settles its message marks the stamp in that transaction; see `once_per_publish`. A
+    message without a stamp costs no statement.
+
+    These subscribers have not asked for an inbox. If the database refuses the marks, for lack of the table or of a
+    right, a subscriber therefore warns and goes on without marks.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.component import Component, UsingSubscriber
+from streamfw.contracts.store.marks import MarkId, Marks
+from streamfw.contracts.worker_state import untimed
+from streamfw.errors import ArgumentError, BrokerError
+from streamfw.message import NO_HEADERS, SEND_HEADER, STAMP_HEADER, Message, MessageBatch
+from streamfw.message.delivery import Delivery
+from streamfw.outcome import ACK, Retry
+from streamfw.unit_of_work import CURRENT_UNIT, add_step
+from streamfw.vocabulary.middleware import Call
+
+logger = logging.getLogger("streamfw")
+_KEEP_SECONDS: Final = 7 * 24 * 3600.0  # as in an inbox; a relay that was killed may be down for days
+_RETRY_SECONDS: Final = 1.0  # until a message is tried again whose mark met an outage or a lock
+_REFUSAL_COOLDOWN_SECONDS: Final = 600.0  # without marks, after a refusal
+_PRUNE_SECONDS: Final = 5.0  # between two removals of old marks
+_PRUNE_BATCH_SIZE: Final = 2_000  # marks that one removal takes at most
+_COMMON_TAG: Final = 1  # the tag that every mark has
+_STAMP_BYTES: Final = STAMP_HEADER.encode()  # the header's name, as it occurs in undecoded headers
+_REFUSED_WARNING: Final = (
+    "%s: a message that an outbox or Tracked sends twice can be handled twice, because the database refuses the marks "
+    "of the inbox: %s"
+)
+
+
+def new_stamp() -> str:
+    """Return the stamp for one publish, or the label for one send."""
+    return os.urandom(8).hex()
+
+
+class PublishSend(NamedTuple):
+    """One send of a publish. The publish has one mark, with a tag that every mark has and the tags of some sends."""
+
+    publish: str
+    label: bytes
+
+    def any_mark(self, keep: float | None = None) -> MarkId:
+        """Return an id that counts as marked if any send of the publish is. Adding that id marks this send."""
+        return self._mark(_COMMON_TAG, self._tag(), keep)
+
+    def own_mark(self, keep: float | None = None) -> MarkId:
+        """Return an id that counts as marked only if this send is. Adding that id marks this send."""
+        return self._mark(self._tag(), _COMMON_TAG, keep)
+
+    def _tag(self) -> int:
+        return int.from_bytes(blake2b(self.label, digest_size=8).digest(), signed=True)
+
+    def _mark(self, searched_tag: int, extra_tag: int, keep: float | None) -> MarkId:
+        mark = MarkId(f"{self.publish}#{searched_tag}")
+        mark.message_id = self.publish
+        mark.tag = searched_tag
+        mark.content = extra_tag
+        mark.keep = keep
+        return mark
+
+
+def send_of(message: Message) -> PublishSend | None:
+    """Return the send that has brought a message, or None if the message has no stamp.
+
+    The message id is a part of the publish's name, because a new message may have all headers of another.
+    """
+    try:
+        stamp = message.headers.raw(STAMP_HEADER)
+    except ArgumentError:  # the handler gets this error if it reads the headers
+        return None
+    if not stamp:
+        return None
+    identity = b""
+    if not (isinstance(message, Delivery) and message.local_id):
+        identity = message.message_id.encode("utf-8", "surrogatepass")
+    publish = blake2b(stamp + b" " + identity, digest_size=12).hexdigest()
+    return PublishSend(f"publish {publish}", message.headers.raw(SEND_HEADER) or b"")
+
+
+class PublishMarks:
+    """The marks of publishes in one database. `where` names their user in the log."""
+
+    def __init__(self, where: str, marks: Callable[[], Marks]) -> None:
+        self.marks = marks
+        self._where = where
+        self._refused_until = 0.0
+        self._prune_at = 0.0
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the database has lately refused the marks."""
+        return time.monotonic() < self._refused_until
+
+    def record_refusal(self, error: BrokerError) -> None:
+        """Warn, and do without marks for some minutes."""
+        if not self.is_refused:
+            logger.warning(_REFUSED_WARNING, self._where, error)
+        self._refused_until = time.monotonic() + _REFUSAL_COOLDOWN_SECONDS
+
+    @property
+    def should_prune(self) -> bool:
+        """Whether `prune` is due.
+
+        Callers check this after they have marked, so an idle subscriber sends no statement.
+        """
+        return time.monotonic() >= self._prune_at
+
+    async def prune(self) -> None:
+        """Remove some old marks. A failure only leaves them for the next time."""
+        if not self.should_prune:
+            return
+        self._prune_at = time.monotonic() + _PRUNE_SECONDS
+        with suppress(BrokerError):
+            if await self.marks().expire((), _KEEP_SECONDS, _PRUNE_BATCH_SIZE) >= _PRUNE_BATCH_SIZE:
+                self._prune_at = 0.0  # more may be left
+
+
+def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[], Marks]) -> Call:
+    """Wrap `call`, so that it skips the copies of publishes that have had their effect.
+
+    It must run in a transaction of the database that has the `marks`.
+    """
+    stamped = _StampedCall(call, subscriber, PublishMarks(subscriber.where, marks))
+
+    def call_once(message: Message | MessageBatch) -> Awaitable[object]:
+        if isinstance(message, MessageBatch):
+            if any(_may_have_stamp(member) for member in message.messages):
+                return stamped.call(message, message.messages)
+        elif message.raw_headers is not None and _may_have_stamp(message):
+            return stamped.call(message, [message])
+        return call(message)
+
+    return call_once
+
+
+def consumer_of_stamps(subscription: Subscription) -> str:
+    """Return the name under which a subscriber marks publishes."""
+    if isinstance(subscription.source, QueueTable):
+        return f"/{subscription.name}"  # all groups share the rows of such a table
+    return f"{subscription.group}/{subscription.name}"
+
+
+def _may_have_stamp(message: Message) -> bool:
+    """Return False for most messages without a stamp. Their headers are not decoded."""
+    raw = message.raw_headers
+    if type(raw) is bytes:
+        return _STAMP_BYTES in raw
+    return raw is not None and raw is not NO_HEADERS
+
+
+class _StampedCall:
+    """Calls the handler of one subscriber for messages that may have a stamp."""
+
+    def __init__(self, call: Call, subscriber: UsingSubscriber, store: PublishMarks) -> None:
+        self._call = call
+        self._store = store
+        self._components = [layer for layer in subscriber.middleware if isinstance(layer, Component)]
+        self._consumer = consumer_of_stamps(subscriber.subscription)
+
+    async def call(self, message_or_batch: Message | MessageBatch, messages: Sequence[Message]) -> object:
+        """Mark the publishes of `messages`, and call the handler without the copies."""
+        if self._store.is_refused:
+            return await self._call(message_or_batch)
+        try:
+            with untimed():
+                copies = await self._mark_publishes(messages)
+        except BrokerError as error:
+            if error.transient:
+                raise Retry(after=_RETRY_SECONDS, counted=False) from error
+            self._store.record_refusal(error)
+            raise Retry(after=0.0, counted=False) from error  # the failed statement may have ended the transaction
+        if not copies:
+            return await self._call(message_or_batch)
+        await add_step(partial(self._notify_components, [messages[index] for index in copies]))
+        if isinstance(message_or_batch, MessageBatch) and len(copies) < len(messages):
+            return await self._call(message_or_batch.without(copies))
+        return None
+
+    async def _mark_publishes(self, messages: Sequence[Message]) -> list[int]:
+        """Mark the publishes of these messages in the current transaction, and return the indexes of the copies."""
+        sends = {index: send for index, message in enumerate(messages) if (send := send_of(message)) is not None}
+        if not sends:
+            return []
+        first_sends: dict[str, PublishSend] = {}
+        for send in sends.values():
+            first_sends.setdefault(send.publish, send)
+        marks = self._store.marks()
+        unit = CURRENT_UNIT.get()
+        assert unit is not None
+        added = await marks.add(self._consumer, [send.any_mark(_KEEP_SECONDS) for send in first_sends.values()], unit)
+        new_sends = {send for send in first_sends.values() if send.any_mark() in added}
+        if self._store.should_prune:
+            await add_step(self._store.prune)
+        later_sends = {index: send for index, send in sends.items() if send not in new_sends}
+        if not later_sends:
+            return []
+        # Unlike `known`, `add` also sees the marks of this transaction.
+        other_labels = await marks.add(
+            self._consumer, [send.own_mark(_KEEP_SECONDS) for send in later_sends.values()], unit
+        )
+        return [index for index, send in later_sends.items() if send.own_mark() in other_labels]
+
+    def _notify_components(self, copies: Sequence[Message]) -> None:
+        """Report the skipped copies to the subscriber's components as acknowledged."""
+        for component in self._components:
+            for copy in copies:
+                component.message_ended(copy, ACK)

@@ -1,0 +1,85 @@
+"""Runs the function of a task with ``run_in="process"`` in one of the app's child processes.
+
+The task keeps its thread, which waits for the child. So signals, counts and outcomes are those of any other task, also
+when the child is killed.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cache, partial
+
+from django.apps import apps
+
+from streamfw.app.stuck_tasks import TASK_HANDLERS
+from streamfw.engine.assembly.built_app import Built
+from streamfw.engine.runtime.offload.dispatch import Runner
+from streamfw.engine.runtime.offload.target import Target
+from streamfw.errors import ConfigError
+from streamfw.integrations.django.urls import BROKER_ALIASES
+from streamfw.jobs.history import Details
+from streamfw.util.django_setup import SETTINGS_VARIABLE
+
+from .api import TaskResult
+from .calls import Call
+from .loading import load_project
+from .references import import_task
+from .results import result_of
+from .values import encode_result, positional_arguments
+
+_cached_task = cache(import_task)
+
+
+class ChildProcesses:
+    """Sends the tasks of one app to its child processes. `built` is None in tests, which get no child."""
+
+    def __init__(self) -> None:
+        self.built: Built | None = None
+        self._run: Runner
+
+    def open(self, built: Built) -> None:
+        """Allow one child for each worker of a queue. Call it before the app's processes start."""
+        if built is self.built:
+            return
+        self.built = built
+        handlers = list(TASK_HANDLERS)  # another handler may be unhashable
+        workers = sum(
+            subscriber.declaration.workers
+            for subscriber in built.subscribers
+            if subscriber.declaration.handler in handlers
+        )
+        target = Target(
+            where="a task", module=__name__, name=_call.__name__, prepare=partial(_prepare, set(BROKER_ALIASES))
+        )
+        self._run = built.offload.in_process(target, workers, on_demand=True)
+
+    async def call(self, result: TaskResult, details: Details, call: Call) -> object:
+        """Run a task in a child, and return its value or its error.
+
+        The error is not raised, because a `SystemExit` that is raised here would end the event loop.
+        """
+        if not os.environ.get(SETTINGS_VARIABLE):
+            return ConfigError(
+                call.task, f'run_in="process": a child process cannot find the settings: set {SETTINGS_VARIABLE}'
+            )
+        try:
+            return await self._run(result.task.module_path, details, call, result.backend)
+        except BaseException as error:
+            return error
+
+
+def _prepare(databases_of_brokers: set[str]) -> None:
+    """Import the project when a child starts, so that no time limit pays for it."""
+    BROKER_ALIASES.update(databases_of_brokers)
+    if apps.ready:
+        load_project()
+
+
+def _call(path: str, details: Details, call: Call, alias: str) -> object:
+    """Call a task in the child, and return its storable value.
+
+    The parent has found a task at `path`, so its module may be imported.
+    """
+    result = result_of(details, call, _cached_task(path), alias, "RUNNING")
+    value, _ = encode_result(result.task.call(*positional_arguments(result), **result.kwargs), call)
+    return value

@@ -1,0 +1,80 @@
+"""Keeps the records of a set of jobs from expiring until its final message has ended.
+
+A *set* is the jobs of one `Jobs.publish_all`, its *members*. When all have ended, one *final message* is published. A
+*held* record does not expire.
+
+The transaction that publishes the final message *seals* the set. Its members stay held, and so is the record of that
+message. The records of all final messages have one tag. A sweep reads them now and then, and *releases* the sets whose
+message has ended and is no dead letter. `keep` counts from that end, so the sweep need not hurry.
+
+The set's own record is not held but kept for a very long time. A process of an earlier release takes it for closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+from typing import Final
+
+from streamfw.broker import Connection
+from streamfw.contracts.store.jobs import JobStore, Records
+from streamfw.message import ORIGIN_GROUP, Message
+
+from .keys import FINAL_SUFFIX, key_of
+from .records import FINALS_TAG, JobRecord, SetRecord
+from .sender import OPEN_JOB_EXTRA_KEEP
+
+_SETS_PER_READ: Final = 100  # the rows of such a read include results
+
+
+async def release_ended(records: Records) -> None:
+    """Release the sets whose final message has ended, or has not arrived in the time that any job expects it."""
+    keys = [key for key, state in (await records.tagged(FINALS_TAG)).items() if state not in ("retrying", "dead")]
+    for start in range(0, len(keys), _SETS_PER_READ):
+        for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
+            if _is_over(final, set_record):
+                await _release_set(records, final, set_record)
+
+
+async def release_purged(connection: Connection, letters: Iterable[Message]) -> None:
+    """Release the sets whose final messages were among these purged dead letters.
+
+    `connection` is the store of the records. Raises `BrokerError`, and `Unsupported` if there is such a dead letter and
+    the broker keeps no records.
+    """
+    purged = {(key_of(dead_letter.message_id), dead_letter.headers.get(ORIGIN_GROUP)) for dead_letter in letters}
+    if any(key.endswith(FINAL_SUFFIX) for key, _ in purged):
+        await release_removed(JobStore.of(connection).jobs(), purged)
+
+
+async def release_removed(records: Records, purged: Set[tuple[str, str | None]]) -> None:
+    """Release the sets whose dead final messages are gone. `purged`: keys, each with its group if that is known."""
+    keys = sorted({key for key, _ in purged if key.endswith(FINAL_SUFFIX)})
+    for start in range(0, len(keys), _SETS_PER_READ):
+        for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
+            if final.is_letter and purged & {(final.key, final.owner), (final.key, None)}:
+                await _release_set(records, final, set_record)
+
+
+async def _read_held_sets(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
+    """Return those of these final messages that are still held, each with its set."""
+    rows = await records.read([*keys, *(key.removesuffix(FINAL_SUFFIX) for key in keys)])
+    finals = JobRecord.among(rows)
+    sets = SetRecord.among(rows)
+    return [
+        (final, sets[key.removesuffix(FINAL_SUFFIX)])
+        for key in keys
+        if (final := finals.get(key)) is not None and final.tag == FINALS_TAG and key.removesuffix(FINAL_SUFFIX) in sets
+    ]
+
+
+def _is_over(final: JobRecord, set_record: SetRecord) -> bool:
+    """Return whether a final message has ended without a dead letter, or has waited too long to arrive at all."""
+    if final.state == "waiting":
+        return final.age > set_record.keep_after_end + OPEN_JOB_EXTRA_KEEP
+    return final.state != "retrying" and not final.is_letter
+
+
+async def _release_set(records: Records, final: JobRecord, set_record: SetRecord) -> None:
+    """Let a set's records expire when its `keep` has passed since the last change of the final message."""
+    seconds_left = max(0.0, set_record.keep_after_end - final.age)
+    await records.release(set_record.key, final.key, seconds_left, seconds_left + OPEN_JOB_EXTRA_KEEP)

@@ -1,0 +1,195 @@
+"""Makes a relay of the outbox that cannot reach its broker leave its keys to a relay that can.
+
+Theory of operation
+    Each relay that has no sign of an outage renews a *heartbeat* in the store: a lease (`HeldRows.take_turn`) whose
+    token all of them share. A relay that is cut off ends that heartbeat. If it finds the heartbeat again at a later
+    poll, another relay has renewed it. Then this relay goes into *standby*: its calls end, and its subscribers close
+    their sources, which releases their keys.
+
+    It returns when its broker passes a health check, or when the heartbeat is gone. So a single relay never goes into
+    standby, and neither do relays that are all cut off. A broker may pass the check and still take no messages from
+    this process. Then the relay waits for a cooldown first, twice as long each time.
+
+    The subscriber of the write-ahead log goes on, because the server would keep its log if no relay read it. That
+    subscriber moves its rows into a table meanwhile.
+
+A publish that hangs when its relay goes into standby may arrive twice, and after later messages. A relay that reaches
+some servers of a cluster is not cut off, and keeps all its keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final, Protocol
+
+from streamfw.broker import Connection
+from streamfw.contracts.store.relays import HeldRows
+from streamfw.errors import BrokerError, OutcomeUnknown, PublishError, Unavailable
+from streamfw.message import Outgoing
+
+from .routing import RowRouter
+
+logger = logging.getLogger("streamfw")
+_HEARTBEAT_TOKEN: Final = 2  # the tokens of the turns at held queues are odd
+_PROBE_TOKEN: Final = 4  # only finds out whether there is a heartbeat
+_VALID_FOR_POLLS: Final = 3  # for how many polls a heartbeat or a failed call counts
+_MAX_COOLDOWN_DOUBLINGS: Final = 5
+_Errors = Sequence[PublishError | None]
+
+
+class SubscriberControl(Protocol):
+    """Lets a relay close and reopen subscribers of the running app, which it names by their handlers.
+
+    An operator's pause of a subscriber stays as it is.
+    """
+
+    async def set_aside(self, handler: Callable[..., object]) -> None: ...
+
+    async def bring_back(self, handler: Callable[..., object]) -> None: ...
+
+    def is_paused(self, handler: Callable[..., object]) -> bool: ...
+
+    def note_reached(self, broker: str) -> None: ...
+
+
+def is_outage(result: object) -> bool:
+    """Return whether the result of a publish may mean that the broker was not reached."""
+    return isinstance(result, Unavailable | OutcomeUnknown)
+
+
+class RelayFailover:
+    """Watches the calls of one relay, and decides when it is in standby. `interval`: the seconds between two polls."""
+
+    def __init__(self, activity: str, connection: Callable[[], Connection], interval: float) -> None:
+        self._activity = activity
+        self._connection = connection
+        self._interval = interval
+        self._running_calls: dict[asyncio.Timeout, float] = {}  # the means to end each call, with the time of its start
+        self._answered_at = 0.0  # when a call last reached the broker
+        self._failed_at = 0.0  # when a call last failed to reach it, or 0 if it has answered since
+        self._cooldown_until = 0.0
+        self._last_error = ""
+        self._standby_count = 0  # standbys since a call last reached the broker
+        self._has_heartbeat = False  # whether this relay renews the heartbeat
+        self.standby_reason: str | None = None  # None unless the relay is in standby
+
+    async def call(self, messages: Sequence[Outgoing], send: Callable[[], Awaitable[_Errors]]) -> _Errors:
+        """Return the errors of `send`, one per message. A standby refuses the call, or ends it if it is running."""
+        if self.standby_reason is not None:
+            return [
+                Unavailable(self._last_error, name=message.name, message_id=message.message_id) for message in messages
+            ]
+        timeout = asyncio.timeout(None)
+        try:
+            async with timeout:
+                self._running_calls[timeout] = time.monotonic()
+                errors = await send()
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            return [
+                OutcomeUnknown(self._last_error, name=message.name, message_id=message.message_id)
+                for message in messages
+            ]
+        finally:
+            self._running_calls.pop(timeout, None)
+        if all(map(is_outage, errors)):
+            self._failed_at = time.monotonic()
+            self._last_error = str(errors[0])
+        else:
+            self._answered_at = time.monotonic()
+            self._failed_at = 0.0
+            self._standby_count = 0
+        return errors
+
+    async def poll(self, router: RowRouter, turns: HeldRows, is_paused: bool) -> None:
+        """Renew or end the heartbeat, and set `standby_reason`. Raises `BrokerError` if the store fails."""
+        if self.standby_reason is not None:
+            await self._leave_standby_if_due(router, turns)
+        elif not is_paused and not await self._is_cut_off():
+            self._has_heartbeat = True
+            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, _VALID_FOR_POLLS * self._interval)
+        elif self._has_heartbeat:
+            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, 0.0)
+            self._has_heartbeat = False
+        elif not is_paused and (reachable_queues := await _queues_with_heartbeat(router, turns)):
+            await router.use_substitute(reachable_queues[0])
+            self._enter_standby()
+
+    async def _is_cut_off(self) -> bool:
+        """Return whether a call has failed lately, or one hangs and the broker fails its check.
+
+        A call may also be long because it has many rows of one key, so only the check shows that it hangs.
+        """
+        now = time.monotonic()
+        if self._failed_at and now < self._failed_at + _VALID_FOR_POLLS * self._interval:
+            return True
+        waiting_since = max(self._answered_at, min(self._running_calls.values(), default=now))
+        if not self._failed_at and now < waiting_since + self._interval / 2:
+            return False
+        if await self._passes_check():
+            self._failed_at = 0.0
+            return False
+        return self._answered_at < now
+
+    async def _passes_check(self) -> bool:
+        """Return whether the broker passes its check."""
+        try:
+            async with asyncio.timeout(self._interval / 2):
+                health = await self._connection().check()
+        except (BrokerError, TimeoutError) as error:
+            self._last_error = str(error) or "the broker does not answer"
+            return False
+        if not health.ok:
+            self._last_error = health.detail
+        return health.ok
+
+    def _enter_standby(self) -> None:
+        self._standby_count = min(self._standby_count + 1, _MAX_COOLDOWN_DOUBLINGS)
+        self._cooldown_until = time.monotonic() + self._interval * 2**self._standby_count
+        self.standby_reason = (
+            f"{self._activity} failed: {self._last_error}; this process leaves the messages to other relays"
+        )
+        logger.warning("%s until it reaches the broker", self.standby_reason)
+        for timeout in self._running_calls:
+            with suppress(RuntimeError):  # it is ending already
+                timeout.reschedule(0)
+
+    async def _leave_standby_if_due(self, router: RowRouter, turns: HeldRows) -> None:
+        """Leave standby if the broker is back and the cooldown is over, or if no other relay reaches the broker."""
+        if not (is_reachable := await self._passes_check()):
+            self._cooldown_until = 0.0  # no cooldown is needed, because the check sees this fault
+        if is_reachable and time.monotonic() >= self._cooldown_until:
+            self._failed_at = 0.0
+            self.standby_reason = None
+            router.substitute_queue = None
+            logger.info("%s: the broker answers, so this process takes part again", self._activity)
+        elif reachable_queues := await _queues_with_heartbeat(router, turns):
+            await router.use_substitute(reachable_queues[0])
+        else:
+            self._failed_at = time.monotonic()
+            self.standby_reason = None
+            router.substitute_queue = None
+            logger.info("%s: no other relay reaches the broker, so this process takes part again", self._activity)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the broker has not answered since a call failed."""
+        return bool(self._failed_at)
+
+
+def _heartbeat_name(queue: str) -> str:
+    return f"{queue} beat"
+
+
+async def _queues_with_heartbeat(router: RowRouter, turns: HeldRows) -> list[str]:
+    """Return the queues of the targets whose relays have a heartbeat, and may send the messages of this relay."""
+    return [
+        queue
+        for queue in router.possible_substitutes()
+        if not await turns.take_turn(_heartbeat_name(queue), _PROBE_TOKEN, 0.0)
+    ]

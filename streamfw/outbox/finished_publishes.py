@@ -1,0 +1,100 @@
+"""Remembers which tracked messages a subscriber has finished, so that their copies do not run.
+
+Theory of operation
+    One *publish* can have several *sends*, each with its own *label*. A *mark* is an entry in the store. The mark of a
+    finished publish names the send that has finished it, and only other sends are skipped; see
+    `streamfw.inbox.publish_marks`. So the marks never hide what the broker or an operator repeats: a retry, a
+    redelivery after a crash, a requeued dead letter or a seek. That also makes it safe to mark a dead letter before the
+    broker has stored it. A prompt first send has no label.
+
+    For an ordered subscriber, every message is looked up, because even the first send can arrive behind a copy. A
+    success is then marked before the next message of its key starts. Otherwise a first send is looked up only if it is
+    old enough to have a copy, and marks are written in groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from streamfw.contracts.store.marks import Marks
+from streamfw.errors import BrokerError
+from streamfw.inbox.publish_marks import PublishMarks, PublishSend
+
+_MARK_RETENTION_SECONDS: Final = 24 * 3600.0  # a copy is never far behind the message that has finished
+
+
+class FinishedPublishes:
+    """The finished publishes of one app. Methods that query the store raise only transient `BrokerError`."""
+
+    def __init__(self, app: str, marks: Callable[[], Marks]) -> None:
+        self._consumer = f"{app} (tracked)"
+        self._store = PublishMarks(f"Tracked of app {app!r}", marks)
+        self._unwritten: dict[str, set[bytes]] = {}  # the labels by publish
+        self._collectors: list[list[PublishSend]] = []
+
+    def record(self, sends: Sequence[PublishSend]) -> None:
+        """Count these sends as finished in this process, until `write` or `forget`."""
+        for send in sends:
+            self._unwritten.setdefault(send.publish, set()).add(send.label)
+        for collected in self._collectors:
+            collected += sends
+
+    @contextmanager
+    def collect_recorded(self) -> Iterator[Sequence[PublishSend]]:
+        """Collect the sends that are recorded during the block. A slow query of the store does not see their marks."""
+        collected: list[PublishSend] = []
+        self._collectors.append(collected)
+        try:
+            yield collected
+        finally:
+            self._collectors = [other for other in self._collectors if other is not collected]
+
+    def forget(self, sends: Sequence[PublishSend]) -> None:
+        """Undo `record`."""
+        for send in sends:
+            labels = self._unwritten.get(send.publish, set())
+            labels.discard(send.label)
+            if not labels:
+                self._unwritten.pop(send.publish, None)
+
+    def is_local_copy(self, send: PublishSend) -> bool:
+        """Return whether another send has finished this publish in this process, and its mark is not written yet."""
+        labels = self._unwritten.get(send.publish)
+        return labels is not None and send.label not in labels
+
+    async def write(self, sends: Sequence[PublishSend]) -> None:
+        """Mark these sends in the store."""
+        if sends and not self._store.is_refused:
+            marks = [send.own_mark(_MARK_RETENTION_SECONDS) for send in sends]
+            try:
+                await self._store.marks().add(self._consumer, marks)
+            except BrokerError as error:
+                if error.transient:
+                    raise
+                self._store.record_refusal(error)
+        self.forget(sends)
+
+    async def prune(self) -> None:
+        """Remove old marks, if that is due."""
+        if not self._store.is_refused:
+            await self._store.prune()
+
+    async def copies_among(self, sends: Sequence[PublishSend]) -> set[PublishSend]:
+        """Return the sends whose publish has a mark of another send."""
+        if not sends or self._store.is_refused:
+            return set()
+        marks = self._store.marks()
+        try:
+            finished_marks = await marks.known(self._consumer, [send.any_mark() for send in sends])
+            sends_by_mark = {send.own_mark(): send for send in sends if send.any_mark() in finished_marks}
+            if not sends_by_mark:
+                return set()
+            own_marks = await marks.known(self._consumer, list(sends_by_mark))
+        except BrokerError as error:
+            if error.transient:
+                raise
+            self._store.record_refusal(error)
+            return set()
+        return {send for mark, send in sends_by_mark.items() if mark not in own_marks}

@@ -1,0 +1,370 @@
+"""Routes the rows of an outbox that several apps share to the relays that can send them.
+
+Theory of operation
+    A *relay* forwards rows to its *target*, the address of a broker. All apps store into the *common queue*
+    ``outbox.<broker>``, so a publish needs no look-up, and any relay may get any row. Each target also has a queue of
+    its own, ``outbox.<broker>.to-<digest>``, which only its relays read.
+
+    A relay sends its own rows directly, and hands the others over to their target's queue. While that queue has rows,
+    the target's own relay appends to it too. A row is handed over before it is acknowledged, and the next row of its
+    key is routed after that, so the key keeps its order. Relays that know one broker by different addresses have a
+    queue each. If several of those have rows, a row goes to the one that has its key.
+
+    Rows without a known relay wait in the queue of the address that they name. A relay adopts such a queue when it
+    turns out to be its own. If relays read in several groups, each group has a copy of such a row, and cannot know yet
+    which copy counts. So the copy records its group, and `is_duplicate` decides later.
+
+    Rows that the broker refuses wait in *held* queues, whose names begin with that of their target's queue; see
+    `held_queues`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+import msgspec
+
+from streamfw.broker import Connection, Subscription
+from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.store.few_connections import own_transaction
+from streamfw.contracts.store.relays import KnownRelay, RelayStore
+from streamfw.errors import BrokerUnavailable
+from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
+from streamfw.outcome import ACK, DeadLetter
+from streamfw.util.clock import wall_time
+
+from .outbox import SORTED_HEADER, destination_of, origin_of, with_age
+from .ownership import Origin, digest, owners_of, serves, skip_from_time
+from .relay_results import SEND_HERE, MoveStep, RelayResult
+
+TARGET_GROUP: Final = "relay"  # the group that reads the queues of targets
+LEFT_SUFFIX: Final = ".left"  # of the second held queue of a name, whose rows hold back their keys for all names
+_ANNOUNCEMENT_SECONDS: Final = 15.0  # for which a relay counts as running
+
+
+class OutboxSnapshot(NamedTuple):
+    """The state of an outbox, as one relay has read it.
+
+    - `relays`: all known relays, this one first.
+    - `nonempty_queues`: the queues that have rows.
+    - `held_queues`: the held queues among those that this relay may send.
+    """
+
+    relays: Sequence[KnownRelay]
+    nonempty_queues: Sequence[str]
+    held_queues: Sequence[str]
+
+    @property
+    def has_one_target(self) -> bool:
+        """Whether all relays have one target."""
+        return len({relay.target for relay in self.relays}) == 1
+
+
+def queue_of_target(common_queue: str, origin_or_relay: Origin | KnownRelay) -> str:
+    """Return the name of the queue of a target."""
+    return f"{common_queue}.to-{digest(origin_or_relay.target or origin_or_relay.app)}"
+
+
+class RowRouter:
+    """Decides where each row goes, for one relay among the others. Methods raise `BrokerError`."""
+
+    def __init__(self, store: Connection, common_queue: str, own_relay: KnownRelay) -> None:
+        self._store = store
+        self.registry = RelayStore.of(store).relays()
+        self._common_queue = common_queue
+        self._own_relay = own_relay
+        self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common_queue!r}")
+        self.queue = queue_of_target(common_queue, own_relay)  # the queue of this relay's target
+        self._has_adopted = False  # whether `adopt` has run
+        self._relays: Sequence[KnownRelay] = [own_relay]  # as of the last snapshot
+        self.stray_origins: list[Origin] = []  # of the rows that no running relay takes
+        self.stranded_report: str | None = None  # describes such rows, if they may be meant for this relay
+        # During a standby: that of the target whose relay sends this one's rows.
+        self.substitute_queue: str | None = None
+        self._announce_lock = asyncio.Lock()  # a regular announcement must not undo that of `use_substitute`
+
+    async def announce(self, seconds: float = _ANNOUNCEMENT_SECONDS) -> None:
+        """Announce to the other relays that this one runs for the next `seconds`, unless it is in standby."""
+        async with self._announce_lock:
+            if self.substitute_queue is None:
+                await self.registry.announce(self._common_queue, self._own_relay, seconds)
+
+    def possible_substitutes(self) -> list[str]:
+        """Return the queues of the targets whose relays may send the rows of this one, its own first."""
+        own_origin = Origin(self._own_relay.app, self._own_relay.target)
+        others = {
+            queue_of_target(self._common_queue, relay)
+            for relay in self._relays
+            if relay.alive and serves(relay, own_origin)
+        }
+        return [self.queue, *sorted(others - {self.queue})]
+
+    async def use_substitute(self, queue: str) -> None:
+        """Leave this relay's rows to the relays of `queue`, during a standby.
+
+        A relay with another address adopts the queue of this one only if none seems to run. So this also ends the
+        announcement.
+        """
+        async with self._announce_lock:
+            if queue not in (self.queue, self.substitute_queue):
+                await self.registry.announce(self._common_queue, self._own_relay, 0.0)
+            self.substitute_queue = queue
+
+    async def snapshot(self) -> OutboxSnapshot:
+        """Return the present state. The first call adopts queues, because their rows are the oldest."""
+        if not self._has_adopted:
+            await self.adopt()
+        return await self._read_snapshot()
+
+    async def _read_snapshot(self) -> OutboxSnapshot:
+        others, nonempty = await self.registry.look(self._common_queue)
+        relays = [self._own_relay, *others]
+        self._relays = relays
+        held_queues = [queue for queue in nonempty if self.is_held(queue)]
+        if held_queues:
+            served = [
+                relay
+                for relay in relays
+                if self._own_relay.target and serves(self._own_relay, Origin(relay.app, relay.target))
+            ]
+            served_queues = {queue_of_target(self._common_queue, relay) for relay in served}
+            held_queues = [queue for queue in held_queues if self.target_queue(queue) in served_queues]
+        return OutboxSnapshot(relays, nonempty, held_queues)
+
+    def target_queue(self, queue: str) -> str:
+        """Return the queue of the target that a held queue belongs to. Any other queue is its own."""
+        return queue[: len(self.queue)]
+
+    def is_held(self, queue: str) -> bool:
+        """Return whether a queue is for rows that the broker has refused."""
+        return queue != self.target_queue(queue)
+
+    def held_queue(self, row: Message, is_left: bool) -> str:
+        """Return the held queue for a row that the broker has refused. `is_left` selects the second one of its name."""
+        return f"{self.queue}.{digest(destination_of(row))}{LEFT_SUFFIX if is_left else ''}"
+
+    async def find_rows_behind_held(
+        self, rows: Sequence[Message], held_queues: Sequence[str], accepted_queues: Collection[str]
+    ) -> dict[int, str]:
+        """Return, by index, the held queue for each row that has to follow a held row of its key.
+
+        Usually only rows of the same name follow. All names of a key follow a row in a second queue, or in one of the
+        `accepted_queues`.
+        """
+        store = self.registry.held()
+        assert store is not None
+        for_all_names = [queue for queue in held_queues if queue.endswith(LEFT_SUFFIX) or queue in accepted_queues]
+        for_one_name = [queue for queue in held_queues if queue not in for_all_names]
+        queue_by_index: dict[int, str] = {}
+        indexes_by_name: dict[str, list[int]] = {}
+        for index, row in enumerate(rows):
+            if row.key is not None:
+                indexes_by_name.setdefault(destination_of(row), []).append(index)
+        # Each search: the queues, the indexes of the rows to look for, and whether matches go to a second queue.
+        searches = [
+            ([queue for queue in for_one_name if queue.endswith(digest(name))], indexes_by_name[name], False)
+            for name in indexes_by_name
+        ]
+        searches.append((for_all_names, list(chain(*indexes_by_name.values())), True))
+        for queues, indexes, is_left in searches:
+            if queues and indexes:
+                keys = {key for index in indexes if (key := rows[index].key) is not None}
+                held_keys = set(await store.held_keys(queues, list(keys)))
+                queue_by_index |= {
+                    index: self.held_queue(rows[index], is_left) for index in indexes if rows[index].key in held_keys
+                }
+        return queue_by_index
+
+    async def route(self, rows: Sequence[Message], snapshot: OutboxSnapshot | None = None) -> list[RelayResult]:
+        """Return the result for each row: `SEND_HERE`, a `MoveStep`, or None if its relay has a copy in
+        another group.
+        """
+        snapshot = snapshot or await self.snapshot()
+        results: list[RelayResult] = [None] * len(rows)
+        for origin, all_indexes in self._indexes_by_origin(rows).items():
+            owners = owners_of(origin, snapshot.relays)
+            skip_from = skip_from_time(self._own_relay, origin, owners)
+            indexes = [index for index in all_indexes if rows[index].timestamp < skip_from]
+
+            queues = self._queues_for(origin, owners)
+            nonempty = [queue for queue in queues if queue in snapshot.nonempty_queues]
+            default_result: RelayResult
+            if nonempty:  # a new row must not overtake those that wait
+                default_result = MoveStep(nonempty[0])
+            elif self._sends_for(owners):
+                default_result = SEND_HERE
+            else:
+                default_result = MoveStep(queues[-1])
+
+            moves_by_key = (
+                await self._follow_keys([rows[index] for index in indexes], queues) if len(nonempty) > 1 else {}
+            )
+            for index in indexes:
+                results[index] = moves_by_key.get(rows[index].key, default_result)
+        return results
+
+    def _indexes_by_origin(self, rows: Sequence[Message]) -> dict[Origin, list[int]]:
+        """Return the indexes of the rows of each origin."""
+        # For the rows of early releases, which name none.
+        own_origin = Origin(self._own_relay.app, self._own_relay.target, self._own_relay.group)
+        origins: dict[Origin, list[int]] = {}
+        headers = None
+        indexes: list[int] = []
+        for index, row in enumerate(rows):
+            if row.headers is not headers:
+                headers = row.headers
+                indexes = origins.setdefault(origin_of(row) or own_origin, [])
+            indexes.append(index)
+        return origins
+
+    def _sends_for(self, owners: Sequence[KnownRelay]) -> bool:
+        """Return whether this relay is among the owners of some rows, and is not in standby."""
+        return self._own_relay in owners and self.substitute_queue is None
+
+    def _queues_for(self, origin: Origin, owners: Sequence[KnownRelay]) -> list[str]:
+        """Return the queues in which rows of an origin may wait.
+
+        The queue of the relay that sends them comes last, because the rows of the others will be adopted behind its
+        own, and new rows go behind them all.
+        """
+        if self._own_relay in owners and self.substitute_queue is not None:
+            sender_queue = self.substitute_queue
+        else:
+            sender_queue = queue_of_target(self._common_queue, owners[0] if owners else origin)
+        possible = {
+            queue_of_target(self._common_queue, origin),
+            *(queue_of_target(self._common_queue, owner) for owner in owners),
+        }
+        return [*sorted(possible - {sender_queue}), sender_queue]
+
+    async def _follow_keys(self, rows: Sequence[Message], queues: Sequence[str]) -> dict[str | None, RelayResult]:
+        """Return a move for each key of these rows that waits in one of the queues already."""
+        keys = {row.key for row in rows if row.key is not None}
+        if not keys:
+            return {}
+        waiting = dict(await self.registry.find(queues, list(keys)))
+        return {key: MoveStep(queue) for key, queue in waiting.items()}
+
+    async def hand_over(self, rows: Sequence[tuple[Message, str]]) -> None:
+        """Append rows to queues, all or none."""
+        now = wall_time()
+        await self._store_all(
+            [_copy_row(row, queue, with_age(self._headers_with_group(row), row, now)) for row, queue in rows]
+        )
+
+    async def store_dead_letters(self, rows: Sequence[tuple[Message, DeadLetter]]) -> None:
+        """Store the dead letters of held rows. They are requeued to the queue of the target."""
+        dead_letters = []
+        for row, outcome in rows:
+            headers = dead_letter_headers(row.headers, outcome.reason, outcome.error_type, self.queue, TARGET_GROUP, 1)
+            dead_letters.append(_copy_row(row, f"{self._common_queue}.dead", headers))
+        await self._store_all(dead_letters)
+
+    async def _store_all(self, copies: Sequence[Outgoing]) -> None:
+        async with own_transaction(self._store) as unit:
+            for round_rows in _split_into_rounds(copies):
+                for error in filter(None, await unit.publish(round_rows)):
+                    raise BrokerUnavailable(str(error)) from error
+            await unit.finish(ACK)
+
+    def _headers_with_group(self, row: Message) -> Headers:
+        """Return a row's headers.
+
+        If it has no known relay, add this relay's group and the row's time, for `is_duplicate`.
+        """
+        if self._own_relay.emit or (origin := origin_of(row)) is None or owners_of(origin, self._relays):
+            return row.headers
+        return row.headers.merged({SORTED_HEADER: msgspec.json.encode((self._own_relay.group, row.timestamp))})
+
+    def is_reported_by_another(self, origin: Origin | None) -> bool:
+        """Return whether the app of a held row runs beside this one. Otherwise it may be this one by a former name."""
+        if origin is None or origin.app == self._own_relay.app:
+            return False
+        return any(relay.alive and relay.app == origin.app for relay in owners_of(origin, self._relays))
+
+    async def adopt(self) -> OutboxSnapshot:
+        """Take over the queues that are meant for this relay and have no running one, and report the others.
+
+        Return the snapshot from before.
+        """
+        snapshot = await self._read_snapshot()
+        strays: list[Origin] = []
+        report = None
+        for queue in self._unread_queues(snapshot):
+            origin = await self._origin_of_queue(queue, snapshot.relays)
+            if origin is None:
+                continue
+            owners = owners_of(origin, snapshot.relays)
+            if self._sends_for(owners):
+                await self.registry.move(queue, self.queue)
+            elif not any(owner.alive for owner in owners) and origin not in strays:
+                strays.append(origin)
+                if self._may_be_for_this_relay(origin, owners):
+                    report = origin.describe_stranded("Outbox")
+        self.stray_origins = strays
+        self.stranded_report = report
+        self._has_adopted = True
+        if strays:
+            self._trouble.failed("; ".join(stray.describe_stranded("Outbox") for stray in strays[:3]))
+        else:
+            self._trouble.worked()
+        return snapshot
+
+    def _unread_queues(self, snapshot: OutboxSnapshot) -> list[str]:
+        """Return the queues that may have rows, and that no running relay reads."""
+        running = [relay for relay in snapshot.relays if relay.alive]
+        read = {queue_of_target(self._common_queue, relay) for relay in running if relay.target}
+        queues = snapshot.nonempty_queues if running else [self._common_queue, *snapshot.nonempty_queues]
+        return [queue for queue in queues if self.target_queue(queue) not in read and queue not in snapshot.held_queues]
+
+    def _may_be_for_this_relay(self, stray: Origin, owners: Sequence[KnownRelay]) -> bool:
+        """Return whether rows that no running relay takes may be meant for this one."""
+        if not self._own_relay.alive and not owners:
+            return False  # without a relay of our own, an address that never had one is the next broker of a move
+        has_relay = bool(owners) or (stray.relays and bool(stray.target))
+        return stray.may_be_app(self._own_relay.app) or not has_relay
+
+    async def _origin_of_queue(self, queue: str, relays: Sequence[KnownRelay]) -> Origin | None:
+        """Return the origin of a queue's rows: that of a known relay with this queue, or else that of its first row."""
+        for relay in relays:
+            if queue_of_target(self._common_queue, relay) == self.target_queue(queue):
+                return Origin(relay.app, relay.target, relay.group)
+        for group in sorted({"", TARGET_GROUP, *(relay.group for relay in relays if queue == self._common_queue)}):
+            for row in await Administration.of(self._store).peek(Subscription(queue, group), 1):
+                return origin_of(row)
+        return None
+
+
+def is_duplicate(row: Message, relays: Sequence[KnownRelay]) -> bool:
+    """Return whether a handed-over row would have been left to another group, had its relay been known then."""
+    if not (header := row.headers.raw(SORTED_HEADER)) or (origin := origin_of(row)) is None:
+        return False
+    try:
+        group, stored_at = msgspec.json.decode(header, type=tuple[str, float])
+    except msgspec.DecodeError:
+        return False
+    return stored_at >= skip_from_time(KnownRelay("", "", group=group), origin, owners_of(origin, relays))
+
+
+def _copy_row(row: Message, queue: str, headers: Headers) -> Outgoing:
+    return Outgoing(name=queue, body=row.body, message_id=row.message_id, key=row.key, headers=headers, stored=True)
+
+
+def _split_into_rounds(copies: Sequence[Outgoing]) -> list[list[Outgoing]]:
+    """Split copies so that a key has one queue in each round. A store keeps the order of a call only within a queue."""
+    rounds: list[list[Outgoing]] = [[]]
+    last_by_key: dict[str | None, tuple[int, str]] = {}  # the round and the queue of each key's last copy
+    for copy in copies:
+        index, queue = last_by_key.get(copy.key, (0, copy.name))
+        if queue != copy.name and copy.key is not None:
+            index += 1
+        if index == len(rounds):
+            rounds.append([])
+        rounds[index].append(copy)
+        last_by_key[copy.key] = index, copy.name
+    return rounds

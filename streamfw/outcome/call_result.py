@@ -1,0 +1,209 @@
+"""Predicts the verdict on a handler's result, for the layers within the call that must commit or roll back.
+
+Transactions, providers and ORMs end before the worker decides. They use these functions to learn whether the handler's
+writes are kept, assuming that no layer further out changes the result. An *answer* is the outcome or error that the
+result gives for one message; see `reading`.
+
+All functions raise what `read` raises.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
+from functools import partial
+from itertools import compress
+from typing import Final, TypeVar
+
+import msgspec
+
+from streamfw.message import Message, MessageBatch
+from streamfw.outcome import Ack, Alone
+
+from .reading import MAY_SUCCEED, Answer, is_plain_batch_result, read
+from .verdicts import Options, decide
+
+T = TypeVar("T")
+
+
+class BatchCall(msgspec.Struct, frozen=True):
+    """The worker's call of a batch handler.
+
+    `undone` has the messages that have not failed, but whose writes were rolled back with another's failure, by their
+    ``id()``. They would look like successes if middleware repeated only the failed messages, or replaced their errors.
+    """
+
+    options: Options
+    undone: dict[int, Message] = {}
+
+
+BATCH_CALL: Final[ContextVar[BatchCall]] = ContextVar("streamfw_batch_call")
+# The batch that the handler has got, and whether there is middleware around it; see `with_batch_recorded`.
+_INNERMOST_BATCH: Final[ContextVar[tuple[MessageBatch, bool]]] = ContextVar("streamfw_batch")
+
+
+def messages_of(message_or_batch: Message | MessageBatch) -> Sequence[Message]:
+    """Return the messages of a call."""
+    return message_or_batch.messages if isinstance(message_or_batch, MessageBatch) else (message_or_batch,)
+
+
+def answers_for(message_or_batch: Message | MessageBatch | None, result: object) -> list[Answer]:
+    """Return one answer for each message of a call."""
+    return read(result, len(message_or_batch.messages) if isinstance(message_or_batch, MessageBatch) else None)
+
+
+def without_plain_value(message_or_batch: Message | MessageBatch | None, result: object) -> object:
+    """Return None if the result of a batch is a plain value, and any other result as it is.
+
+    A batch cannot end with such a value, but middleware further out may still make outcomes of it.
+    """
+    if isinstance(message_or_batch, MessageBatch) and is_plain_batch_result(result, len(message_or_batch.messages)):
+        return None
+    return result
+
+
+def own_successes(message_or_batch: Message | MessageBatch | None, result: object) -> list[bool]:
+    """Return for each message of a call whether its own answer is a success. None stands for any single message."""
+    return [answer.is_success for answer in answers_for(message_or_batch, result)]
+
+
+def final_successes(message_or_batch: Message | MessageBatch | None, result: object) -> list[bool]:
+    """Return for each message of a call whether it succeeds, which also depends on the others."""
+    own = own_successes(message_or_batch, result)
+    if not isinstance(message_or_batch, MessageBatch) or all(own) or not any(own):
+        return own
+    call = BATCH_CALL.get(None)
+    options = Options(transactional=message_or_batch.unit is not None) if call is None else call.options
+    return [
+        ending.succeeded for ending in decide(options, message_or_batch.messages, answers_for(message_or_batch, result))
+    ]
+
+
+def keeps_writes(message_or_batch: Message | MessageBatch | None, result: object) -> bool:
+    """Return whether the transaction and the providers of a call commit."""
+    return result is None or any(final_successes(message_or_batch, result))
+
+
+def record_undone(messages: Iterable[Message]) -> None:
+    """Record that the writes of these messages were rolled back, although they have not failed."""
+    if (call := BATCH_CALL.get(None)) is not None:
+        call.undone.update((id(message), message) for message in messages)
+
+
+def clear_undone(messages: Iterable[Message]) -> None:
+    """Remove these messages from `BatchCall.undone`, because their writes are made again."""
+    if (call := BATCH_CALL.get(None)) is not None and call.undone:
+        for message in messages:
+            call.undone.pop(id(message), None)
+
+
+async def repeat_undone_alone(batch: MessageBatch, call_next: Callable[[MessageBatch], Awaitable[object]]) -> object:
+    """Give the outcome `Alone` to each message that would succeed although its writes were rolled back.
+
+    This is a middleware around those of the user.
+    """
+    try:
+        result = await call_next(batch)
+    except MAY_SUCCEED as raised:
+        result = raised
+    undone = BATCH_CALL.get().undone
+    if not undone or len(batch.messages) == 1:
+        return result
+    undone_ids = {message.message_id for message in undone.values()}  # middleware may have passed on copies
+    outcomes = [answer.outcome_or_error for answer in answers_for(batch, result)]
+    for index, succeeds in enumerate(final_successes(batch, result)):
+        if succeeds and batch.messages[index].message_id in undone_ids:
+            outcomes[index] = Alone()
+            result = outcomes
+    return result
+
+
+def with_batch_recorded(
+    call: Callable[[MessageBatch], Awaitable[T]], has_middleware: bool
+) -> Callable[[MessageBatch], Awaitable[T]]:
+    """Wrap the innermost call of a batch handler, so that `reason_to_undo` knows what middleware has passed on."""
+
+    async def record_and_call(batch: MessageBatch) -> T:
+        clear_undone(batch.messages)
+        token = _INNERMOST_BATCH.set((batch, has_middleware))
+        try:
+            return await call(batch)
+        finally:
+            _INNERMOST_BATCH.reset(token)
+
+    return record_and_call
+
+
+def reason_to_undo(result: object) -> BaseException | None:
+    """Return the exception that rolls back the writes of the running handler, or None if they are kept."""
+    batch, has_middleware = _INNERMOST_BATCH.get((None, False))
+    if keeps_writes(batch, without_plain_value(batch, result) if has_middleware else result):
+        return None
+    if isinstance(result, BaseException):
+        return result
+    return next((answer.outcome_or_error for answer in answers_for(batch, result) if not answer.is_success), None)
+
+
+def reraise_unless_success(raised: Exception) -> Exception:
+    """Return what the running handler has raised if its writes are kept, and otherwise raise it again."""
+    if reason_to_undo(raised) is not None:
+        raise raised
+    return raised
+
+
+async def call_in_providers(scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]) -> object:
+    """Call `handler` in the `scope` of its providers, which get an exception unless its writes are kept.
+
+    They can fail the call with an error of their own, but cannot swallow a failure.
+    """
+    handler_result = _HandlerResult()
+    try:
+        async with scope as entered:
+            await handler_result.run(partial(handler, entered))
+    except BaseException as error:
+        if error is not handler_result.undo_reason:
+            raise
+    return handler_result.return_or_raise()
+
+
+class _HandlerResult:
+    """Keeps what a handler has returned or raised, while its providers clean up."""
+
+    undo_reason: BaseException | None = None
+    _result: object = None
+    _raised: BaseException | None = None
+
+    async def run(self, handler: Callable[[], Awaitable[object]]) -> None:
+        """Call `handler`, and raise the `undo_reason` to undo its writes."""
+        try:
+            await self._call(handler)
+            self.undo_reason = reason_to_undo(self._result)
+            batch, _ = _INNERMOST_BATCH.get((None, False))
+            if self.undo_reason is not None and batch is not None:
+                record_undone(compress(batch.messages, own_successes(batch, self._result)))
+        except BaseException as error:
+            self.undo_reason = error
+            self._raised = error
+        if self.undo_reason is not None:
+            raise self.undo_reason
+
+    async def _call(self, handler: Callable[[], Awaitable[object]]) -> None:
+        try:
+            self._result = await handler()
+        except MAY_SUCCEED as raised:
+            self._result = raised
+            if not isinstance(raised, Ack):  # an `Ack` is returned, so that the session of a middleware commits too
+                self._raised = raised
+
+    def return_or_raise(self) -> object:
+        """Return or raise what the handler did."""
+        try:
+            if self._raised is not None:
+                raise self._raised
+            return self._result
+        finally:
+            # Their tracebacks refer to this object.
+            self.undo_reason = None
+            self._result = None
+            self._raised = None

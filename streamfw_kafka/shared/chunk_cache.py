@@ -1,0 +1,211 @@
+"""Fetches ranges of a topic without a consumer, and caches them, for the shared reader (`Shared`).
+
+Its claims read scattered offsets, for which a consumer would have to seek and discard its buffers. A *chunk* is the
+result of one fetch. An *address* is a partition and an offset in one integer: the offset has the lower `OFFSET_BITS`
+bits. Unfinished records outlive their chunk in a second cache.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+from aiokafka import TopicPartition
+from aiokafka.consumer import fetcher
+from aiokafka.consumer.fetcher import PartitionRecords
+from aiokafka.errors import (
+    CorruptRecordException,
+    KafkaError,
+    LeaderNotAvailableError,
+    OffsetOutOfRangeError,
+    UnsupportedCodecError,
+)
+
+from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK
+from streamfw.errors import BrokerUnavailable
+from streamfw_kafka.admin.cluster import Cluster
+from streamfw_kafka.errors import response_error, translate_error
+from streamfw_kafka.protocol.fetch_buffers import cut_at_format_change, readable_batches
+from streamfw_kafka.protocol.leader_epochs import NO_EPOCH, first_lost_offsets, last_batch
+from streamfw_kafka.protocol.requests import FetchRequest
+from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
+
+CACHE_BYTES = 32 << 20  # for each of the two caches of a reader
+SEQUENTIAL_FETCH_BYTES = 1 << 20
+SINGLE_RECORD_FETCH_BYTES = 32 << 10
+_RECORD_OVERHEAD_BYTES: Final = 400  # the memory of a cached record beside its value
+
+
+class FetchedRecord(Protocol):
+    """A record as aiokafka decodes it."""
+
+    offset: int
+    timestamp: int | None
+    key: bytes | None
+    value: bytes | None
+    headers: Sequence[tuple[str, bytes | None]]
+
+
+class Chunk(msgspec.Struct):
+    """All readable records from address `first` to before `end`. `leader_epoch` is that of the last batch."""
+
+    first: int
+    end: int
+    records: dict[int, FetchedRecord]
+    size: int = 0
+    leader_epoch: int = NO_EPOCH
+
+
+class ChunkCache:
+    """Fetches and caches the records of one topic. Methods raise `BrokerError`."""
+
+    def __init__(self, cluster: Cluster, topic: str, read_committed: bool) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._isolation = int(read_committed)
+        self._action = f"reading topic {topic!r}"
+        self.unfinished_addresses: Callable[[], set[int]] = set  # set by the owner; these records survive an eviction
+        self.average_record_bytes = 1000.0
+        self.clear()
+
+    def clear(self) -> None:
+        """Empty the cache."""
+        self._chunks: dict[int, Chunk] = {}  # by first address, the least recently used first
+        self._first_addresses: list[int] = []  # the keys of `_chunks`, sorted
+        self._cached_bytes = 0
+        self.evicted_unfinished: dict[int, FetchedRecord] = {}  # the second cache, by address
+
+    def cached(self, address: int) -> Chunk | None:
+        """Return a chunk that covers an address."""
+        index = bisect_right(self._first_addresses, address)
+        if not index or (chunk := self._chunks[self._first_addresses[index - 1]]).end <= address:
+            return None
+        self._chunks[chunk.first] = self._chunks.pop(chunk.first)
+        return chunk
+
+    def _add_chunk(self, chunk: Chunk) -> None:
+        """Cache a chunk in place of those that it covers, and evict if the cache is too large."""
+        index = bisect_right(self._first_addresses, chunk.first - 1)
+        while index < len(self._first_addresses) and (
+            self._first_addresses[index] == chunk.first or self._chunks[self._first_addresses[index]].end <= chunk.end
+        ):
+            self._cached_bytes -= self._chunks.pop(self._first_addresses.pop(index)).size
+        self._first_addresses.insert(index, chunk.first)
+        self._chunks[chunk.first] = chunk
+        self._cached_bytes += chunk.size
+        if chunk.records:
+            self.average_record_bytes += (chunk.size / len(chunk.records) - self.average_record_bytes) / 4
+        if self._cached_bytes > CACHE_BYTES:
+            self._evict()
+
+    def _evict(self) -> None:
+        """Drop half of the chunks at once, because listing the unfinished records is expensive."""
+        records = self.evicted_unfinished
+        self.evicted_unfinished = {}
+        bytes_left = CACHE_BYTES
+        while self._cached_bytes > CACHE_BYTES // 2 and len(self._chunks) > 1:
+            oldest = self._chunks.pop(next(iter(self._chunks)))
+            del self._first_addresses[bisect_right(self._first_addresses, oldest.first) - 1]
+            self._cached_bytes -= oldest.size
+            records |= oldest.records
+        for address in sorted(self.unfinished_addresses().intersection(records)):
+            record = records[address]
+            bytes_left -= (
+                _RECORD_OVERHEAD_BYTES
+                + len(record.value or b"")
+                + len(record.key or b"")
+                + sum([len(value or b"") for _, value in record.headers])
+            )
+            if bytes_left < 0:
+                break
+            self.evicted_unfinished[address] = record
+
+    async def fetch(self, address: int, size: int) -> Chunk | None:
+        """Fetch about `size` bytes from an address on. Return None if it is outside of its partition.
+
+        The chunk is empty at the readable end.
+        """
+        tp = TopicPartition(self._topic, address >> OFFSET_BITS)
+        cache_before = self._chunks  # `clear` replaces it, and then the result is not cached
+        request = FetchRequest(0, 0, size, self._isolation, [(tp.topic, [(tp.partition, address & OFFSET_MASK, size)])])
+        fresh = False
+
+        async def try_fetch() -> Chunk | None:
+            nonlocal fresh
+            leaders = await self._cluster.leaders(self._topic, fresh) or ()
+            fresh = True
+            if tp.partition >= len(leaders) or leaders[tp.partition] < 0:
+                raise LeaderNotAvailableError(f"partition {tp.partition} has no leader")
+            response = await self._cluster.nodes.send_request(request, self._action, node=leaders[tp.partition])
+            if not response.topics:
+                raise BrokerUnavailable(f"Kafka: {self._action}: the server throttles this client")
+            # Partition, error code, .., aborted transactions, (preferred replica,) records.
+            result = response.topics[0][1][0]
+            if result[1] == OffsetOutOfRangeError.errno:
+                return None
+            if result[1]:
+                raise response_error(result[1])
+            aborted = result[-3 if response.API_VERSION >= 11 else -2]
+            try:
+                return self._decode_chunk(tp, address, result[-1] or b"", aborted)
+            except UnicodeDecodeError:
+                tolerate_undecodable_headers()
+                return self._decode_chunk(tp, address, result[-1], aborted)
+
+        chunk = await self._cluster.with_backoff(self._action, try_fetch)
+        if chunk is not None and chunk.end > address and cache_before is self._chunks:
+            self._add_chunk(chunk)
+        return chunk
+
+    def _decode_chunk(self, tp: TopicPartition, address: int, raw: bytes, aborted: object) -> Chunk:
+        """Decode fetched batches up to the first damaged one.
+
+        Raises `BrokerUnavailable` if that has the address itself.
+        """
+        base = address & ~OFFSET_MASK
+        offset = address & OFFSET_MASK
+        batches = PartitionRecords(
+            tp, fetcher.MemoryRecords(cut_at_format_change(raw)), aborted, 0, None, None, True, self._isolation
+        )
+        records: list[FetchedRecord] = []
+        try:
+            for batch in readable_batches(tp, batches):
+                records += [*batch]  # all of a batch, or none
+        except (CorruptRecordException, UnsupportedCodecError) as error:
+            if batches.next_fetch_offset <= offset:
+                advice = "pip install cramjam" if isinstance(error, UnsupportedCodecError) else "to skip it, seek"
+                text = f"Kafka: {tp.topic}-{tp.partition} cannot be read from offset {offset} on: {error}; {advice}"
+                raise BrokerUnavailable(text) from error
+        size = max(len(raw), sum([len(record.value or b"") for record in records])) + _RECORD_OVERHEAD_BYTES * (
+            len(records) + 1
+        )
+        first = min(address, base + records[0].offset) if records else address  # batches come whole
+        by_address = {base + record.offset: record for record in records}
+        return Chunk(first, base + batches.next_fetch_offset, by_address, size, last_batch(raw)[0])
+
+    async def find_lost(self, leader: int, epochs: Mapping[int, int]) -> list[int]:
+        """Return the first lost addresses on a node. `epochs` has the leader epoch before each of some addresses."""
+        last_read = {
+            TopicPartition(self._topic, address >> OFFSET_BITS): (epoch, address & OFFSET_MASK)
+            for address, epoch in epochs.items()
+        }
+        try:
+            first_lost = await first_lost_offsets(
+                partial(self._cluster.nodes.send_request, action=self._action, node=leader), last_read
+            )
+        except KafkaError as error:
+            raise translate_error(error, self._action) from error
+        return [(tp.partition << OFFSET_BITS) + offset for tp, offset in first_lost.items()]
+
+    async def wait_for_records(self, leader: int, ends: Mapping[int, int], seconds: float) -> bool:
+        """Wait until a node has something new behind these offsets of partitions. Return False after `seconds`."""
+        topics = [(self._topic, [(partition, end, 1) for partition, end in ends.items()])]
+        request = FetchRequest(int(seconds * 1000), 1, 1, self._isolation, topics)
+        response = await self._cluster.nodes.send_request(request, self._action, node=leader, purpose="waiting")
+        results = [result for _, partitions in response.topics for result in partitions]
+        if not results or any(result[1] for result in results):
+            raise BrokerUnavailable(f"Kafka: {self._action}: a partition has changed")
+        return any(result[-1] for result in results)

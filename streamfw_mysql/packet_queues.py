@@ -1,0 +1,45 @@
+"""Publishes into MySQL's queues within the server's ``max_allowed_packet``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import cast
+
+from streamfw.brokerkit import header_column
+from streamfw.brokerkit.sql.database import Dialect, Session
+from streamfw.brokerkit.sql.own_inserts import OwnInserts
+from streamfw.brokerkit.sql.queues import StandardTable
+from streamfw.errors import PublishError, TooLarge
+from streamfw.message import Outgoing
+
+from .session import MySqlSession
+
+
+class PacketQueues(StandardTable):
+    """`StandardTable` that refuse a message whose statement would be too long, because the server would end the
+    session.
+    """
+
+    def __init__(
+        self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None], inserts: OwnInserts
+    ) -> None:
+        super().__init__(dialect, max_body, on_stored)
+        self.inserts = inserts
+
+    async def _store_standard(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Store the messages. With routes to own tables, send the deferred inserts at once."""
+        results = await super()._store_standard(session, messages)
+        if self.inserts and self.inserts.routes:  # or an error of these rows would be blamed on the next ones
+            await cast(MySqlSession, session).flush()
+        return results
+
+    def refusal(self, message: Outgoing) -> PublishError | None:
+        """See `StandardTable.refusal`."""
+        if (error := super().refusal(message)) is not None:
+            return error
+        # A character has up to 4 bytes.
+        size = len(message.body) + 4 * (len(message.message_id) + len(message.key or ""))
+        size += len(header_column.encode(message.headers) or b"")
+        if (reason := self.dialect.size_refusal(size)) is None:
+            return None
+        return TooLarge(reason, name=message.name, message_id=message.message_id)

@@ -1,0 +1,70 @@
+"""The undocumented attributes of asyncmy and PyMySQL that streamfw uses. `PrivateParts` checks that they exist.
+
+Our requirement for asyncmy has an upper bound, and these attributes are used for each message. So `link` uses them
+directly, and `asyncmy_compat` supplies them to the releases before 0.3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+import asyncmy
+from asyncmy.version import __VERSION__
+
+from streamfw.brokerkit.private import PrivateParts
+
+from .asyncmy_compat import connection_type, has_stream_ended
+
+_IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
+_NAMES_IN_ALL_RELEASES: Final = "_encoding _read_query_result _result next_result write_packet"
+_NAMES_IN_RECENT_RELEASES: Final = {
+    "asyncmy:Connection()": f"{_NAMES_IN_ALL_RELEASES} _last_text_meta _next_seq_id _proto _stream_broken "
+    "_text_meta_cache _transport _execute_text_cursor server_status",
+    f"{__name__}:_new_protocol()": "_closed_waiter _read_waiter",
+}
+
+ASYNCMY: Final = PrivateParts(
+    "asyncmy",
+    "0.3.0",
+    "streamfw cannot use its connections",
+    {
+        "asyncmy.connection:MySQLResult": "affected_rows description has_next rows unbuffered_active",
+        **(_NAMES_IN_RECENT_RELEASES if _IS_RECENT else {"asyncmy:Connection()": _NAMES_IN_ALL_RELEASES}),
+    },
+)
+PYMYSQL: Final = PrivateParts(
+    "PyMySQL",
+    "1.2.4",
+    "a statement that gets no answer blocks its transaction beyond command_timeout",
+    {"pymysql.connections:Connection": "_sock"},
+)
+
+
+def _new_protocol() -> object:
+    """Return an unconnected protocol object for `ASYNCMY` to inspect.
+
+    `_NAMES_IN_RECENT_RELEASES` names this function in a string.
+    """
+    module: Any = asyncmy.connection
+    return module._MySQLProtocol(SimpleNamespace(create_future=lambda: None))
+
+
+def has_broken_stream(driver: Any) -> bool:
+    """Return whether an ORM's connection is one of asyncmy that has noticed its end."""
+    if not isinstance(driver, asyncmy.Connection):
+        return False
+    return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_stream_ended(driver)
+
+
+def transport_of(driver: Any) -> asyncio.WriteTransport | None:
+    """Return the transport of an open async connection. aiomysql, and asyncmy before 0.3, keep it in a stream."""
+    writer = getattr(driver, "_writer", None)
+    return getattr(driver, "_transport", None) or getattr(writer, "transport", None)
+
+
+def descriptor_of(driver: Any) -> int:
+    """Return the socket of a blocking connection: that of mysqlclient, or else of PyMySQL."""
+    descriptor: int = driver.fileno() if hasattr(driver, "fileno") else driver._sock.fileno()
+    return descriptor

@@ -1,0 +1,73 @@
+"""Reads the due rows of one group in the standard table, without claiming them or using the state of its claims.
+
+`QueueSource` supplies this as its `DueRowReader`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from streamfw.brokerkit.leases.due_rows import MAX_DUE_ROWS, DueRow
+from streamfw.brokerkit.leases.rows import RowId
+from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.row_locks import HELD_ADVISORY_LOCKS_SQL, ROW_LOCK_SQL
+
+from .host import SourceHost
+from .keyed_statements import in_shards
+from .statements import NOT_PAUSED
+
+# $1 consumer, $2 shards, $3 keys to skip.
+_IS_CLAIMABLE: Final = f"""q.consumer = $1 and q.lease_until < now() and {in_shards("$2")}
+  and (q.key is null or q.key not in (select unnest($3::text[])) and not exists (select from {{schema}}.held_key h
+    where h.consumer = $1 and h.key_hash = hashtextextended(q.key, 0) and h.until > now()))"""
+_SELECT_CLAIMABLE: Final = (
+    f"select q.id, q.key, q.attempt, q.tableoid as place from {{schema}}.message q where {_IS_CLAIMABLE}"
+)
+_FROM_DUE: Final = f"""from (
+  ({_SELECT_CLAIMABLE} and q.run_at is null order by q.priority, q.id limit {MAX_DUE_ROWS})
+  union all
+  ({_SELECT_CLAIMABLE} and q.run_at <= now() order by q.run_at limit {MAX_DUE_ROWS})) q (id, key, attempt, tableoid)
+where {NOT_PAUSED} limit {MAX_DUE_ROWS}"""
+# Whether a session of the advisory form has the row or its key.
+_IS_ADVISORY_LOCKED: Final = f"""{ROW_LOCK_SQL.format(q="q")} in ({HELD_ADVISORY_LOCKS_SQL})
+  or hashtextextended(q.key, q.tableoid::bigint << 31 | $1) in ({HELD_ADVISORY_LOCKS_SQL})"""
+
+
+class DueMessages:
+    """The `DueRowReader` of one source.
+
+    - `consumer_and_shards`: returns the id of the group, and the shards of this process.
+    - `by_key`: rows wait for the earlier ones of their key.
+    - `advisory`: claims take advisory locks.
+    """
+
+    def __init__(
+        self, host: SourceHost, consumer_and_shards: Callable[[], tuple[int, int]], by_key: bool, advisory: bool
+    ) -> None:
+        self._host = host
+        self._consumer_and_shards = consumer_and_shards
+        self._by_key = by_key
+        is_taken_sql = _IS_ADVISORY_LOCKED if advisory else "false"
+        self._sql = with_schema(f"select q.id, q.key, q.attempt, {is_taken_sql} {_FROM_DUE}", host.settings.schema)
+
+    async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
+        """Return the due rows that a claim could take, except those of the keys in `skipped_keys`.
+
+        Empty queues share one statement.
+        """
+        consumer, shards = self._consumer_and_shards()
+        waiting, delayed, _ = await self._host.upkeep.measure_depth(consumer, 1)
+        if not waiting and not delayed:
+            return []
+        records = await self._host.lookup_trouble.fetch(self._sql, consumer, shards, list(skipped_keys))
+        rows = [
+            (DueRow(row_id, key if self._by_key else None, attempts), is_taken)
+            for row_id, key, attempts, is_taken in records
+        ]
+        busy_lanes = {row.lane for row, is_taken in rows if is_taken} - {None}
+        return [row for row, is_taken in rows if not is_taken and row.lane not in busy_lanes]
+
+    async def filter_unlocked(self, ids: Sequence[RowId]) -> Collection[RowId]:
+        """See `DueRowReader.filter_unlocked`."""
+        return [record[0] for record in await self._host.lookup_trouble.fetch(self._host.statements.unlocked, ids)]

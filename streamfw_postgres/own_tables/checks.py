@@ -1,0 +1,93 @@
+"""The checks that only Postgres has for a service's own table, beside those of
+`streamfw.brokerkit.own_tables.validation`.
+
+A *role* is the purpose of a column in a `QueueTable`, such as `due_rows` or `attempts`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.options import WRITTEN_ROLES
+from streamfw.brokerkit.own_tables.validation import (
+    TableSubscription,
+    column_mistakes,
+    index_columns,
+    subscriber_mistakes,
+)
+from streamfw.errors import BrokerRefused
+from streamfw_postgres.schema.identifiers import quoted
+
+from .catalog import TableInfo
+
+
+def refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
+    """Raise `BrokerRefused` if there are any mistakes."""
+    if mistakes:
+        raise BrokerRefused(f"Postgres: table {table.table!r}: {'; '.join(mistakes)}")
+
+
+def check_columns(table: QueueTable, info: TableInfo) -> None:
+    """Raise `BrokerRefused` with what is wrong with the columns, for subscribers, publishers and commands."""
+    refuse(table, column_mistakes(table, info) or list(_column_mistakes(table, info)))
+
+
+def _column_mistakes(table: QueueTable, info: TableInfo) -> Iterator[str]:
+    for role, name in table.roles.items():
+        if info.columns[name].base == "timestamp" and role in ("leased_until", "due") and not info.in_utc:
+            yield (
+                f"{role}={name!r}: the column has no time zone, and that of the session is not UTC: make it "
+                f"timestamptz, or run `alter role {quoted(info.user)} set timezone = 'UTC'` if its values are in UTC"
+            )
+        elif role in WRITTEN_ROLES and info.columns[name].always:
+            yield f"{role}={name!r}: the column is generated, and has to be written"
+
+
+def check_subscriber(table: QueueTable, info: TableInfo, subscription: Subscription) -> None:
+    """Raise `BrokerRefused` if a subscriber could miss rows of this table, or could not settle them."""
+    check_columns(table, info)
+    reading = TableSubscription(table, info, subscription, claim_index_sql(table, _qualified_name(info), ordered=True))
+    common_mistakes = subscriber_mistakes(reading, logging.getLogger("streamfw.postgres"))
+    refuse(table, [*_visibility_mistakes(info), *common_mistakes, *_privilege_mistakes(table, info)])
+
+
+def _visibility_mistakes(info: TableInfo) -> Iterator[str]:
+    if info.has_children:
+        yield "other tables inherit from it, so its ids need not be unique: subscribe to each table, or use partitions"
+    if info.has_rules:
+        yield "it has rules, which rewrite statements: replace them with triggers"
+    if info.hides_rows:
+        yield (
+            f"row-level security may hide rows from {info.user!r}: give that role bypassrls, or a policy "
+            "`for all using (true)`"
+        )
+
+
+def _privilege_mistakes(table: QueueTable, info: TableInfo) -> Iterator[str]:
+    written = [info.columns[name] for role, name in table.roles.items() if role in WRITTEN_ROLES]
+    may_update = all(column.may_update for column in written) and any(
+        column.may_update for column in info.columns.values()
+    )
+    needed = {"select", *["update"] * (not may_update), *["delete"] * table.deletes}
+    if not info.has_schema:
+        yield f"a right is missing: grant usage on schema {quoted(info.schema)} to {quoted(info.user)}"
+    if missing := sorted(needed - info.rights):
+        yield f"a right is missing: grant {', '.join(missing)} on {_qualified_name(info)} to {quoted(info.user)}"
+
+
+def _qualified_name(info: TableInfo) -> str:
+    return f"{quoted(info.schema)}.{quoted(info.name)}"
+
+
+def claim_index_sql(table: QueueTable, table_name: str, ordered: bool = False, pending_condition: str = "") -> str:
+    """Return the statement that creates the index for claims.
+
+    `table_name` and the condition `pending_condition` are SQL.
+    """
+    columns = map(quoted, index_columns(table, ordered))
+    return f"create index on {table_name} ({', '.join(columns)})" + (
+        f" where {pending_condition}" if pending_condition else ""
+    )

@@ -1,0 +1,326 @@
+"""Builds the statements that claim and read rows of a service's own table, for all three forms: lease, row lock and
+advisory lock.
+
+Each returns the columns of `ClaimSql.select_list`. A claim has these parameters: $1 how many rows, $2 the largest body
+to return, $3 the token, $4 the lease in seconds, $5 the key after which an ordered claim begins, $6 keys to skip, and
+from $7 on the ids to skip. A claim by lease has its deadline after those; see `claim_deadlines`.
+
+An ordered claim steps from key to key in the index, so its cost does not depend on the rows of a busy key. It takes a
+key if its first row is ready and none of its first rows has a lease. The limit is divided among these keys. Of each, it
+keeps the rows before the first one that it cannot have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import count
+from typing import Final
+
+from streamfw_postgres.consume.claim_deadlines import one_unless_late_sql
+from streamfw_postgres.schema.identifiers import quoted
+from streamfw_postgres.schema.row_locks import HELD_ADVISORY_LOCKS_SQL
+from streamfw_postgres.store.scripts import literal
+
+from .sql import NOW, TableSql, all_of, embeddable
+
+# Each statement names all parameters, so that the server knows their types.
+_TYPES: Final = "streamfw_typed as (select $1::int, $2::int, $3::bigint, $4::float8, $5::text, $6::text[])"
+_LOCK_CLAUSE: Final = "for no key update of {} skip locked"
+_HEAD_ROWS: Final = 32  # checked per key for a lease, because a row that was committed late lies before the leased ones
+_AS_BYTES: Final = "convert_to({}::text, 'UTF8')"
+_AS_JSON: Final = {  # as msgspec and pydantic read them
+    "bytea": "translate(encode({0}, 'base64'), E'\\n', '')",
+    "interval": "case when {0} < '0' then '-' else '' end || 'PT' || abs(extract(epoch from {0})) || 'S'",
+}
+
+
+def _placeholders_from(first: int) -> Iterator[str]:
+    return map("${}".format, count(first))
+
+
+class ClaimSql:
+    """Builds the claims and reads for one subscriber of a table.
+
+    - `columns`: name and base type of each column that makes up the body, from the table or from its query.
+    - `retries_hold_key`: a row that waits for a retry blocks the later rows of its key.
+
+    A parameter ``by_key`` that may be None selects the kind of claim. None is for an unordered subscriber. An ordered
+    subscriber claims its rows with a key (True) apart from those without one (False).
+
+    Aliases in the SQL start with ``streamfw_``. ``streamfw_p`` has the picked rows, ``streamfw_c`` the claimed ones,
+    ``streamfw_b`` the body, and ``streamfw_q`` the result of the table's query.
+    """
+
+    def __init__(self, sql: TableSql, columns: Mapping[str, str], retries_hold_key: bool = True) -> None:
+        self._sql = sql
+        table = sql.table
+        self._not_skipped = sql.is_not_among(_placeholders_from(7))
+        self._not_waiting_for_retry: str | None = None
+        if not retries_hold_key and table.due and table.attempts:
+            self._not_waiting_for_retry = f"({sql.is_later('due')} and {sql['attempts']} > 0) is not true"
+        self._lock_clause = _LOCK_CLAUSE.format(sql.alias)
+        self.next_due_sql = table.due and self._build_next_due()
+        self.set_columns(columns)
+
+    def set_columns(self, columns: Mapping[str, str]) -> None:
+        """Set the columns of the body, and clear `cache`, in which callers cache their statements by kind of claim."""
+        sql = self._sql
+        self.columns = columns
+        self.cache: dict[bool | None, tuple[str, ...]] = {}
+        sources = f"{sql.name}, {sql.input_rows(_placeholders_from(1))}"
+        from_where = f"from {sources}, {self.body_sql()} where {sql.is_input()}"
+        self.body_sizes_sql = f"select {sql.id}, octet_length(streamfw_body) {from_where}"
+        self.bodies_sql = f"select {sql.id}, streamfw_body {from_where}"
+
+    def _build_next_due(self) -> str:
+        """Return the query for the server's time, and for the seconds until the next pending row becomes due.
+
+        It looks $1 seconds ahead, and back to the time $2, which is in seconds since 1970.
+        """
+        sql = self._sql
+        after = sql.to_column_time("due", f"least({NOW}, to_timestamp(greatest($2::float8, 0)))")
+        before = sql.to_column_time("due", f"{NOW} + $1::float8 * interval '1 s'", "ceil")
+        return (
+            f"select date_part('epoch', {NOW}), (select date_part('epoch', {sql.as_time('due')} - {NOW}) from "
+            f"{sql.name} "
+            f"where {sql.pending} and {sql['due']} > {after} and {sql['due']} < {before} order by {sql['due']} limit 1)"
+        )
+
+    def body_sql(self) -> str:
+        """Return a relation with the body of the current row, and the number of rows that the query has for it."""
+        sql = self._sql
+        table = self._sql.table
+        source = "streamfw_q" if table.query else sql.alias
+        if table.payload is not None:
+            column = f"{source}.{quoted(table.payload)}"
+            body = f"coalesce({column if self.columns[table.payload] == 'bytea' else _AS_BYTES.format(column)}, '')"
+        else:
+            fields = ", ".join(
+                f"{_AS_JSON.get(base, '{}').format(f'{source}.{quoted(name)}')} as {quoted(name)}"
+                for name, base in self.columns.items()
+            )
+            body = f"(select {_AS_BYTES.format('row_to_json(streamfw_r.*)')} from (select {fields}) streamfw_r)"
+        if table.query is None:
+            return f"lateral (select {body}, 1 offset 0) streamfw_b (streamfw_body, streamfw_rows)"
+        return (
+            f"lateral (with claimed as (select {sql.alias}.*) select coalesce((array_agg({body}))[1], ''), count(*) "
+            f"from (select * from ({embeddable(table.query)}) streamfw_q limit 2) streamfw_q) "
+            "streamfw_b (streamfw_body, streamfw_rows)"
+        )
+
+    def select_list(self, max_body: str, lock: str = "null", attempt: str = "+ 1", expired: str = "false") -> str:
+        """Return the select list of a claimed row.
+
+        Its columns: id, attempt, key, headers, body, message id, timestamp, rows of the query, end of the lease,
+        whether the last lease has expired, the advisory lock, and the due time.
+
+        All arguments are SQL. A body larger than `max_body` is null. `attempt` is appended to the stored number of
+        attempts, and is empty if the statement has already counted this one.
+        """
+        sql = self._sql
+        roles = self._sql.table.roles
+
+        def column_or_null(role: str, template: str) -> str:
+            return template.format(sql[role]) if role in roles else "null"
+
+        times = [sql.as_seconds(role) for role in ("created", "due") if role in roles]
+        has_raw_headers = "headers" in roles and sql.column("headers").base == "bytea"
+        return ", ".join(
+            [
+                sql.id,
+                f"greatest(coalesce({column_or_null('attempts', '{}')}, 0) {attempt}, 1)",
+                sql.key_text(sql["key"]) if "key" in roles else "null",
+                column_or_null("headers", "{}" if has_raw_headers else "convert_to(nullif({}::text, 'null'), 'UTF8')"),
+                f"case when octet_length(streamfw_body) <= {max_body} then streamfw_body end",
+                column_or_null("message_id", "{}::text"),
+                f"date_part('epoch', {sql.as_time('created')})" if "created" in roles else "null",
+                "streamfw_rows",
+                "null" if attempt else sql.fence,
+                expired,
+                lock,
+                f"greatest({', '.join(times)})" if times else "null",
+            ]
+        )
+
+    def ready_rows(self, keyless: bool = False) -> str:
+        """Return the ``from`` to ``order by`` of the ready rows. `keyless`: only those without a key."""
+        sql = self._sql
+        where = all_of(sql.ready, self._not_skipped, f"{sql['key']} is null" if keyless else None)
+        return f"from {sql.name} where {where} order by {self._order_by(keyless)}"
+
+    def _order_by(self, by_key: bool) -> str:
+        return self._sql.order_by("key") if by_key else self._sql.order_by("priority", "due")
+
+    def claim_by_row_lock(self) -> str:
+        """Return the claim by row locks."""
+        picked = f"(select {self._sql.alias}.* {self.ready_rows()} limit $1 {self._lock_clause}) {self._sql.alias}"
+        return (
+            f"with {_TYPES} select {self.select_list('$2')} from {picked}, {self.body_sql()} order by "
+            f"{self._order_by(False)}"
+        )
+
+    def claim_by_lease(self, keyless: bool = False) -> str:
+        """Return the claim by lease."""
+        picked = f"select {self._picked_columns()} {self.ready_rows(keyless)} limit $1 {self._lock_clause}"
+        return self._lease_picked(f"with {_TYPES}, streamfw_p as materialized ({picked})", keyless)
+
+    def claim_keys_by_lease(self) -> str:
+        """Return the ordered claim by lease."""
+        keys = f"{self._claimable_keys(self._lock_clause)} limit $1"
+        return self._lease_picked(f"with recursive {_TYPES}, {self._first_rows_of_keys(keys, self._lock_clause)}", True)
+
+    def candidates(self, by_key: bool | None) -> str:
+        """Return the statement that reads id and lane of the rows that a claim would take, without any lock."""
+        sql = self._sql
+        if not by_key:
+            return f"with {_TYPES} select {sql.id}, null {self.ready_rows(by_key is not None)} limit $1"
+        first_rows = self._first_rows_of_keys(f"{self._claimable_keys('')} limit $1", "")
+        key = sql.key_text("streamfw_key")
+        return (
+            f"with {_TYPES}, {first_rows} select {sql.id}, {key} from streamfw_p, {sql.name} where {self._is_picked()}"
+        )
+
+    def due_rows(self, by_key: bool | None) -> str:
+        """Return the statement that reads id and attempts of rows that no process has claimed.
+
+        Of a key, it reads the first.
+        """
+        sql = self._sql
+        columns = f"{sql.id}, {sql['attempts'] if sql.table.attempts else 'null'}"
+        lock = self._advisory_lock_id(sql.key_text("streamfw_key"), 1) if by_key else self._advisory_lock_id(sql.id, 0)
+        is_free = f"{lock} not in ({HELD_ADVISORY_LOCKS_SQL})" if sql.table.form == "advisory" else "true"
+        if by_key:
+            keys = (
+                f"({self._claimable_keys('')} limit $1) streamfw_y, lateral "
+                f"({self._rows_of_key(columns, '1')}) streamfw_h"
+            )
+            return f"with {_TYPES} select streamfw_h.* from {keys} where {is_free}"
+        rows = f"select {columns}, {is_free} {self.ready_rows(by_key is not None)} limit $1"
+        return f"with {_TYPES} select id, attempts from ({rows}) streamfw_x (id, attempts, free) where free"
+
+    def _picked_columns(self) -> str:
+        """Return the select list of a picked row: its id columns, and whether it has an expired lease."""
+        sql = self._sql
+        ids = ", ".join(f"{column} as {name}" for column, name in zip(sql.ids, sql.id_names, strict=True))
+        expired = f"coalesce({sql.as_time('leased_until')} > 'epoch', false)" if sql.table.leased_until else "false"
+        return f"{ids}, {expired} as streamfw_expired"
+
+    def _is_picked(self) -> str:
+        """Return the condition that joins the table to the picked rows."""
+        return all_of(*(f"{column} = {alias}" for column, alias in zip(self._sql.ids, self._sql.id_names, strict=True)))
+
+    def _lease_picked(self, with_clause: str, by_key: bool) -> str:
+        """Return the statement that leases and returns the rows which `with_clause` has picked as ``streamfw_p``."""
+        sql = self._sql
+        attempts = self._sql.table.attempts
+        increment = attempts and f", {quoted(attempts)} = " + sql.capped_attempts(f"coalesce({sql['attempts']}, 0) + 1")
+        in_time = one_unless_late_sql(f"${7 + len(sql.ids)}")
+        return f"""{with_clause},
+streamfw_c as (
+  update {sql.name} set {sql.set_lease("$3", "$4")}{increment or ""} from streamfw_p where {self._is_picked()}
+    and case when streamfw_expired then {in_time} = 1 else true end
+  returning {sql.alias}.*, streamfw_expired)
+select {self.select_list("$2", attempt="", expired="streamfw_expired")} from streamfw_c {sql.alias}, {self.body_sql()}
+order by {self._order_by(by_key)}"""
+
+    def _rows_of_key(self, columns: str, limit: str) -> str:
+        """Return the query for the first pending rows of the key ``streamfw_key``."""
+        sql = self._sql
+        where = all_of(sql.pending, f"{sql['key']} = streamfw_key", self._not_skipped, self._not_waiting_for_retry)
+        return f"select {columns} from {sql.name} where {where} order by {sql.order_by()} limit {limit}"
+
+    def _claimable_keys(self, lock: str) -> str:
+        """Return the query for the keys that can be claimed, in their order. `lock`: the locking clause, or empty."""
+        sql = self._sql
+        ids = ", ".join(self._sql.ids)
+
+        # One step skips all keys without a due row. The planner cannot take an index on the time for a ``case``.
+        is_due = sql.table.due and f"case when {sql.is_later('due')} then false else true end"
+
+        def first_key(after: str) -> str:
+            return f"select {sql['key']} from {sql.name} where {all_of(sql.pending, is_due, after)} order by 1 limit 1"
+
+        start = (
+            f"case when $5 is null then {sql['key']} is not null else {sql['key']} > $5::{sql.column('key').type} end"
+        )
+        has_no_lease = sql.free and (
+            f"not exists (select from ({self._rows_of_key(f'{sql.free} as streamfw_free', str(_HEAD_ROWS))}) "
+            "streamfw_l "
+            "where not streamfw_free)"
+        )
+        head_ready = (
+            f"exists (select from {sql.name} where ({ids}) = ({self._rows_of_key(ids, '1')}) and {sql.ready} {lock})"
+        )
+        return f"""
+  with recursive streamfw_k (streamfw_key) as (
+    ({first_key(start)}) union all
+    select ({first_key(f"{sql['key']} > streamfw_key")}) from streamfw_k where streamfw_key is not null)
+  select streamfw_key from streamfw_k
+  where case when streamfw_key is null or {sql.key_text("streamfw_key")} in (select unnest($6)) then false
+    when not ({all_of(has_no_lease)}) then false else {head_ready} end"""
+
+    def _first_rows_of_keys(self, keys: str, lock: str) -> str:
+        """Return the common table expressions that end in ``streamfw_p``: the first rows of the keys that `keys`
+        selects.
+
+        ``streamfw_f`` has the keys, and ``streamfw_g`` those of their first rows that are ready and got their lock. Of
+        each key, ``streamfw_p`` keeps the rows before the first gap.
+        """
+        sql = self._sql
+        names = ", ".join(self._sql.id_names)
+        ranked_rows = self._rows_of_key(
+            f"{', '.join(sql.ids)}, row_number() over (order by {sql.order_by()})",
+            "$1 / greatest(1, (select count(*) from streamfw_f))",
+        )
+        return f"""streamfw_f as materialized ({keys}),
+streamfw_g as materialized (
+  select {self._picked_columns()}, streamfw_key, streamfw_rank
+  from streamfw_f, lateral ({ranked_rows}) streamfw_w ({names}, streamfw_rank), {sql.name}
+  where {self._is_picked()} and {sql.ready} {lock}),
+streamfw_p as materialized (
+  select * from (
+    select *, row_number() over (partition by streamfw_key order by streamfw_rank) as streamfw_got from streamfw_g)
+    streamfw_g where streamfw_got = streamfw_rank)"""
+
+    # -- The advisory form takes locks, and then reads the rows with a new snapshot.
+
+    def _advisory_lock_id(self, value: str, is_key: int) -> str:
+        """Return the expression for the advisory lock of a row's id (`is_key` is 0) or of a key (1)."""
+        table = self._sql.table
+        # Each queue has its own keys.
+        queue = f"{literal(f'{len(table.name)}:{table.name}')} || " if is_key and table.queue else ""
+        return f"hashtextextended({queue}{value}::text, {self._sql.info.oid * 2 + is_key})"
+
+    def try_lock_rows(self, keyless: bool = False) -> str:
+        """Return the statement that takes the advisory locks of rows, and returns lock and id.
+
+        ``offset 0`` keeps it from locking any others.
+        """
+        rows = f"select {self._advisory_lock_id(self._sql.id, 0)}, {self._sql.id} {self.ready_rows(keyless)} offset 0"
+        return f"with {_TYPES} select * from ({rows}) streamfw_x (l, id) where pg_try_advisory_lock(l) limit $1"
+
+    def try_lock_keys(self) -> str:
+        """Return the statement that takes the advisory locks of keys, and returns lock and key."""
+        key = self._sql.key_text("streamfw_key")
+        keys = f"select {self._advisory_lock_id(key, 1)}, {key} from ({self._claimable_keys('')}) streamfw_y offset 0"
+        return f"with {_TYPES} select * from ({keys}) streamfw_x (l, id) where pg_try_advisory_lock(l) limit $1"
+
+    def read_locked_rows(self) -> str:
+        """Return the statement that reads the rows with the ids from $7 on, if they are still ready."""
+        sql = self._sql
+        return (
+            f"with {_TYPES} select {self.select_list('$2', self._advisory_lock_id(sql.id, 0))} "
+            f"from {sql.input_rows(_placeholders_from(7))}, {sql.name}, {self.body_sql()} "
+            f"where {sql.is_input()} and {sql.ready} order by streamfw_n"
+        )
+
+    def read_locked_keys(self) -> str:
+        """Return the statement that reads the first rows of the keys $6."""
+        sql = self._sql
+        keys = f"select unnest($6)::{sql.column('key').type} as streamfw_key"
+        lock = self._advisory_lock_id(sql.key_text("streamfw_key"), 1)
+        return (
+            f"with {_TYPES}, {self._first_rows_of_keys(keys, '')} "
+            f"select {self.select_list('$2', lock)} from streamfw_p, {sql.name}, {self.body_sql()} "
+            f"where {self._is_picked()} order by {self._order_by(True)}"
+        )

@@ -1,0 +1,264 @@
+"""The statements that publish into a service's own table, for any driver.
+
+Rows travel as one JSON text, and the server converts each value to its column's type. A default applies only to columns
+that a statement does not name. So neighbouring rows share a statement if they leave the same defaults.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import logging
+import re
+import time
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.publishing import column_values, rejection, without_years
+from streamfw.brokerkit.own_tables.role_values import new_values
+from streamfw.errors import PublishError, TooLarge
+from streamfw.message import Outgoing
+from streamfw_postgres.publish.notifications import wake_address
+from streamfw_postgres.publish.transaction_store import Fetch
+from streamfw_postgres.schema.identifiers import quoted
+
+from .catalog import ColumnInfo, TableInfo, read_table_info
+from .checks import check_columns
+from .sql import NOW, TableSql
+from .wakes import CAN_WAKE_SQL
+
+log = logging.getLogger("streamfw.postgres")
+# The limits of one statement.
+_MAX_ROWS = 1000
+_MAX_BYTES = 8 * 1024 * 1024
+_TABLE_INFO_TTL: Final = 60.0  # seconds for which a table's definition is trusted
+_DELAY_FIELD: Final = ""  # the field for the delay, because no column has this name
+_UTC_OFFSET: Final = re.compile(r"T[\d:.]+[+-]\d\d:\d\d$")
+_TRANSACTION_TIME: Final = re.compile(
+    r"(?<![\w.])(?:now\(\)|transaction_timestamp\(\)|(CURRENT_|LOCAL)TIMESTAMP\b(?:\(\d\))?)"
+)
+_encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+
+class NewRow(NamedTuple):
+    """A row to insert: its message's index `place` in the call, the `columns` that it has values for, and those values
+    as JSON.
+    """
+
+    place: int
+    columns: frozenset[str]
+    json: bytes
+
+
+def _default_with_statement_time(column: ColumnInfo) -> str | None:
+    """Return a column's default with the time of the statement in place of the time at which the transaction began.
+
+    Return None if the default does not use that time, or if the column is generated.
+    """
+    default, replacements = _TRANSACTION_TIME.subn(
+        lambda time: f"({NOW}::timestamp)" if time[1] == "LOCAL" else NOW, column.default
+    )
+    return f"({default})::{column.type}" if replacements and not column.generated else None
+
+
+class InsertBuilder:
+    """Builds the rows and the statements for one table, as it was defined at the monotonic time `loaded_at`.
+
+    `wake_schema`: the schema whose function makes the commit wake the subscribers, or None.
+    """
+
+    def __init__(self, table: QueueTable, info: TableInfo, wake_schema: str | None) -> None:
+        self._table = table
+        self._columns = info.columns
+        self._wake_schema = wake_schema
+        self.loaded_at = time.monotonic()
+        self._name = quoted(info.name)  # each transaction may have another search_path
+        if table.table not in (info.name, self._name):
+            self._name = f"{quoted(info.schema)}.{self._name}"
+        self._columns_with_default = frozenset(name for name, column in self._columns.items() if column.has_default)
+        # Column name -> its key in the JSON; c0 is the delay.
+        self._fields = {name: f"c{position}" for position, name in enumerate([_DELAY_FIELD, *self._columns])}
+        sql = TableSql(table, info)
+        self._sql = sql
+        # Column name -> SQL for its value if the message has none.
+        self._initial_values = {
+            table.roles[role]: sql.value_sql(role, value) for role, value in new_values(table, info).items()
+        }
+        for name in filter(None, (table.created, table.due)):
+            if default := _default_with_statement_time(self._columns[name]):
+                self._initial_values.setdefault(name, default)
+
+    def build_row(self, position: int, message: Outgoing) -> NewRow:
+        """Return the row for a message. Raises `Rejected`."""
+        table = self._table
+        values = {}
+        for name, value in column_values(table, message, self._columns).items():
+            column = self._columns[name]
+            try:
+                values[name] = self._to_json_value(column, value)
+            except (ValueError, OverflowError) as error:
+                raise rejection(table, message, f"column {name!r} ({column.type}): {error}") from None
+        if message.delay:
+            values[_DELAY_FIELD] = message.delay
+        try:
+            return NewRow(
+                position, frozenset(values), _encode_json({self._fields[name]: value for name, value in values.items()})
+            )
+        except UnicodeEncodeError:
+            raise rejection(table, message, "it has lone surrogates, which are no text") from None
+
+    def _to_json_value(self, column: ColumnInfo, value: object) -> object:
+        """Return a value in the form that the server converts to the column's type. Raises `ValueError`."""
+        if column.always:
+            raise ValueError("it is generated always: leave the field out, or make it None")
+        if column.base == "_bytea" and isinstance(value, list):
+            return [element and self._to_json_value(column, element) for element in value]
+        if column.base in ("bytea", "_bytea"):
+            if not isinstance(value, bytes | str):
+                raise ValueError("bytes are needed")
+            return "\\x" + (value if isinstance(value, bytes) else b64decode(value, validate=True)).hex()
+        if isinstance(value, bytes):
+            try:
+                value = value.decode()
+            except UnicodeDecodeError:
+                raise ValueError("the body is not UTF-8: make the column bytea") from None
+        elif column.base in ("json", "jsonb"):
+            return _encode_json(value).decode()
+        if isinstance(value, str) and "\0" in value:
+            raise ValueError("text cannot hold a NUL character")
+        # The server would drop it.
+        if column.base == "timestamp" and isinstance(value, str) and _UTC_OFFSET.search(value):
+            return dt.datetime.fromisoformat(value).astimezone(dt.UTC).isoformat()
+        if column.base == "interval" and isinstance(value, str):
+            value = without_years(value)
+            return re.sub(r"[\d.]+", r"-\g<0>", value[1:]) if value.startswith("-P") else value
+        return value
+
+    def batches(self, rows: Sequence[NewRow]) -> Iterator[list[NewRow]]:
+        """Divide rows into the batches of one statement each, in their order.
+
+        A batch ends at the limits, and before a row that sets other columns with a default than the previous row.
+        """
+        batch: list[NewRow] = []
+        size = 0
+        batch_overrides = frozenset[str]()
+        for row in rows:
+            overrides = (
+                row.columns.union([self._table.due or ""] if _DELAY_FIELD in row.columns else ())
+                & self._columns_with_default
+            )
+            if batch and (overrides != batch_overrides or len(batch) >= _MAX_ROWS or size + len(row.json) > _MAX_BYTES):
+                yield batch
+                batch = []
+                size = 0
+            batch.append(row)
+            size = size + len(row.json)
+            batch_overrides = overrides
+        if batch:
+            yield batch
+
+    def build_statement(self, batch: Sequence[NewRow], names: Sequence[str] = ()) -> tuple[str, list[object]]:
+        """Return the statement for one of the `batches`, and its values.
+
+        The commit wakes the subscribers of `names`.
+        """
+        given_columns = frozenset[str]().union(*(row.columns for row in batch))
+        declared = ["c0 float8"]
+        values = dict(self._initial_values)
+        for name, column in self._columns.items():
+            if name in given_columns:
+                field = self._fields[name]
+                is_json = column.base in ("json", "jsonb")
+                declared.append(f"{field} {'text' if is_json else column.type}")
+                value = f"{field}::{column.base}" if is_json else field
+                values[name] = f"coalesce({value}, {values[name]})" if name in values else value
+        if _DELAY_FIELD in given_columns and (due := self._table.due):
+            due_at = self._sql.seconds_from_now("due", "c0")
+            values[due] = f"coalesce({due_at}, {values[due]})" if due in values else due_at
+        columns = f" ({', '.join(map(quoted, values))})" if values else ""
+        sql = (
+            f"with streamfw_new as (insert into {self._name}{columns} select {', '.join(values.values())} "
+            f"from json_to_recordset($1::text::json) streamfw_r ({', '.join(declared)})) select "
+        )
+        rows = (b"[" + b",".join([row.json for row in batch]) + b"]").decode()
+        if self._wake_schema is None or not names:
+            return sql + "true", [rows]
+        addresses = sorted({wake_address(self._table, name) for name in names})
+        return f"{sql}bool_and({quoted(self._wake_schema)}.wake_table(a)) from unnest($2::text[]) a", [rows, addresses]
+
+
+class TableInserts:
+    """Inserts messages into a service's own tables, and caches the definitions of those tables.
+
+    `wake_schema`: the broker's schema, if commits must wake the subscribers by themselves.
+    """
+
+    def __init__(self, max_body: int, wake_schema: str | None = None) -> None:
+        self._max_body = max_body
+        self._wake_schema = wake_schema
+        self._has_warned = False
+        self._builders: dict[QueueTable, InsertBuilder] = {}
+
+    def forget(self, table: QueueTable) -> None:
+        """Read the table's definition again before its next rows, because it may have changed."""
+        self._builders.pop(table, None)
+
+    async def _load_builder(self, fetch: Fetch, table: QueueTable) -> InsertBuilder:
+        """Read and check the table's definition, and cache a builder for it."""
+        info = await read_table_info(fetch, table.table)
+        check_columns(table, info)
+        wake_schema = (
+            self._wake_schema
+            if self._wake_schema is not None and await fetch(CAN_WAKE_SQL, [self._wake_schema])
+            else None
+        )
+        if wake_schema != self._wake_schema and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "using=: rows of table %r are found only by the poll: run `streamfw postgres migrate`, and grant usage "
+                "on schema %s",
+                *(table.table, self._wake_schema),
+            )
+        builder = InsertBuilder(table, info, wake_schema)
+        self._builders[table] = builder
+        return builder
+
+    async def prepare_rows(
+        self, fetch: Fetch, table: QueueTable, messages: Sequence[Outgoing]
+    ) -> tuple[InsertBuilder, list[NewRow], list[PublishError | None]]:
+        """Return the table's builder, the rows, and for each message its error, or None if it has a row.
+
+        Raises what `fetch` raises, and `BrokerRefused` if the table does not fit its description.
+        """
+        builder = self._builders.get(table)
+        is_reloaded = builder is None or time.monotonic() - builder.loaded_at > _TABLE_INFO_TTL
+        if builder is None or is_reloaded:
+            builder = await self._load_builder(fetch, table)
+        rows: list[NewRow] = []
+        errors: list[PublishError | None] = [None] * len(messages)
+        for position, message in enumerate(messages):
+            try:
+                if len(message.body) > self._max_body and not message.stored:
+                    reason = f"its body of {len(message.body)} bytes is larger than max_body={self._max_body}"
+                    raise TooLarge(reason, name=message.name, message_id=message.message_id)
+                rows.append(builder.build_row(position, message))
+            except PublishError as error:
+                errors[position] = error
+        if len(rows) < len(messages) and not is_reloaded:  # a column may have been added
+            self.forget(table)
+            return await self.prepare_rows(fetch, table, messages)
+        return builder, rows, errors
+
+    async def store(self, fetch: Fetch, table: QueueTable, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Insert messages in an open transaction. Errors of the database are raised, because they abort it."""
+        builder, rows, errors = await self.prepare_rows(fetch, table, messages)
+        try:
+            for batch in builder.batches(rows):
+                await fetch(*builder.build_statement(batch, [messages[row.place].name for row in batch]))
+        except Exception:
+            self.forget(table)
+            raise
+        return errors

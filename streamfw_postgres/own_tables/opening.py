@@ -1,0 +1,227 @@
+"""Opens subscriptions to a service's own tables, after checking each table and the service's SQL against the server."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import asyncpg
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, RowUpdate
+from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.rows import TableRow
+from streamfw.brokerkit.own_tables.validation import body_columns, check_lost_columns, warn_of_missing_index
+from streamfw.errors import BrokerRefused
+from streamfw.outcome import DeadLetter
+from streamfw_postgres.consume.host import SourceHost
+from streamfw_postgres.consume.settling import LOCK_TIMEOUT
+from streamfw_postgres.sessions.database import Database
+from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
+
+from .catalog import TableInfo, read_table_info
+from .checks import check_subscriber, claim_index_sql, refuse
+from .sql import TableSql, embeddable
+
+if TYPE_CHECKING:
+    from streamfw.brokerkit.own_tables.source import RowSource
+
+    from .rows import OwnRows
+
+
+log = logging.getLogger("streamfw.postgres")
+T = TypeVar("T")
+SHARED_SESSIONS: Final = 2
+"""Shared sessions for claims and settlements. One more renews."""
+# Matches a ``where=`` that may not fit into a suggested index. The condition of an index may have neither the time nor
+# a subquery, and the suggestion is one line, so it cannot have a comment.
+_NOT_INDEXABLE: Final = re.compile(
+    r"\b(?!(?:in|and|or|not|any)\b)\w+\s*\(|\b(?:select\b|current_|localtime)|--", re.IGNORECASE
+)
+
+
+def max_open_claims(subscription: Subscription, pool_size: int) -> int:
+    """Return how many connections may hold the locked rows of a subscription. Without leases, a slow row keeps its
+    claim, and the other workers need further ones."""
+    assert isinstance(subscription.source, QueueTable)
+    if subscription.transactional:
+        return subscription.workers
+    return 2 if subscription.source.leased_until else max(2, min(subscription.workers + 1, pool_size))
+
+
+class OwnTables:
+    """Opens the sources for the own tables of one connection.
+
+    Their sessions keep the user's ``search_path``, for triggers and for SQL of the service.
+
+    - `decoders`: the handlers' decoders, by name and group.
+    - `oids`: those of the subscribers' tables, by the name that the subscriber gave the table.
+    """
+
+    def __init__(self, host: SourceHost, database: Database, decoders: Mapping[tuple[str, str], object]) -> None:
+        self._host = host
+        self._database = database
+        self._decoders = decoders
+        self.oids: dict[str, int] = {}
+        timeout = host.settings.command_timeout
+        self.sessions = SessionPool("own tables", database.connect, SHARED_SESSIONS, timeout, for_own_tables=True)
+        self.renewal_sessions = SessionPool("renewing own tables", database.connect, 1, timeout, for_own_tables=True)
+
+    async def read_info(self, table: QueueTable) -> TableInfo:
+        """Read the table's definition from the catalog. Raises `BrokerError`."""
+        connection = SharedConnection(f"reading the shape of {table.table!r}", self.sessions)
+        return await read_table_info(lambda sql, values: connection.value(sql, *values), table.table)
+
+    async def open_rows(self, subscription: Subscription, table: QueueTable) -> OwnRows:
+        """Check the table, and return the `OwnRows` that claims and settles its rows for a subscription.
+
+        Raises `BrokerRefused` with all that is wrong with the table.
+        """
+        from .lost_claims import LeasedOwnRows
+
+        info = await self.read_info(table)
+        host = self._host
+        check_subscriber(table, info, subscription)
+        self.oids[table.table] = info.oid
+        sql = TableSql(table, info)
+        name = f"table {table.table!r}"
+        claim_connection = SharedConnection(f"claiming from {name}", self.sessions)
+        connections = (
+            SharedConnection(f"settling in {name}", self.sessions, lock_wait=LOCK_TIMEOUT),
+            claim_connection,
+            SharedConnection(f"renewing in {name}", self.renewal_sessions),
+        )
+        decoder = self._decoders.get((subscription.name, subscription.group))
+        columns = await self._read_body_columns(claim_connection, sql, decoder)
+
+        async def read_columns() -> Mapping[str, str]:
+            current_info = await self.read_info(table)
+            check_subscriber(table, current_info, subscription)
+            current_columns = await self._read_body_columns(claim_connection, TableSql(table, current_info), decoder)
+            check_lost_columns(table, own_rows.claims.columns.keys() - current_columns.keys(), decoder, log)
+            return current_columns
+
+        lease = term_of(table.lease or host.settings.lease)
+        schema = host.settings.schema
+        connections[-1].register_lease(lease)
+        own_rows = LeasedOwnRows(
+            sql,
+            columns,
+            read_columns,
+            subscription,
+            connections,
+            schema,
+            host.statements.ensure_queue,
+            lease,
+            host.settings.poll,
+        )
+        await _check_statements(claim_connection, own_rows, subscription)
+        return own_rows
+
+    async def open_source(self, subscription: Subscription, table: QueueTable) -> RowSource:
+        """Return a source that has not been started. Raises `BrokerError`."""
+        from streamfw_postgres.advisory.locks import AdvisoryLocks
+        from streamfw_postgres.rowlock.source import MIN_IDLE_TIMEOUT
+
+        from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
+
+        own_rows = await self.open_rows(subscription, table)
+        host = self._host
+        settings = self._host.settings
+        lease = float(table.lease or settings.lease)
+        term = term_of(lease)
+        idle_timeout = max(lease, MIN_IDLE_TIMEOUT)
+        if table.form == "lease":
+            return OwnLeaseSource(host, subscription, own_rows, term)
+        if table.form == "rowlock":
+            max_claims = max_open_claims(subscription, settings.pool_size)
+            return OwnLockSource(host, subscription, own_rows, term, idle_timeout, self.sessions, max_claims)
+        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, idle_timeout)
+        return OwnAdvisorySource(host, subscription, own_rows, term, locks)
+
+    async def _read_body_columns(self, connection: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
+        """Return the columns of the body, with their types. Those that the handler ignores are not read."""
+        table = sql.table
+        columns = [(column.name, column.base) for column in sql.info.columns.values()]
+        if table.query is not None:
+            query = f"with claimed as (select * from {sql.name}) select * from ({embeddable(table.query)}) q"
+            described = await _try_on_server(connection, table, "query=", lambda connection: connection.prepare(query))
+            columns = [(attribute.name, attribute.type.name) for attribute in described.get_attributes()]
+        needed, mistakes = body_columns(table, [name for name, _ in columns], decoder)
+        refuse(table, mistakes)
+        return {name: base for name, base in columns if name in needed}
+
+
+async def _try_on_server(
+    connection: SharedConnection, table: QueueTable, subject: str, work: Callable[[asyncpg.Connection], Awaitable[T]]
+) -> T:
+    """Run `work` in a transaction.
+
+    If the server refuses it, raise `BrokerRefused` that names the table and `subject`.
+    """
+    try:
+        return await connection.atomically(work)
+    except BrokerRefused as error:
+        if not isinstance(cause := error.__cause__, asyncpg.PostgresError):
+            raise
+        reason = str(cause).partition("\n")[0]
+        raise BrokerRefused(f"Postgres: table {table.table!r}: {subject} is refused: {reason}") from cause
+
+
+async def _check_statements(connection: SharedConnection, own_rows: OwnRows, subscription: Subscription) -> None:
+    """Let the server plan the service's SQL, which also checks its privileges. Warn if claims have no index."""
+    sql = own_rows.sql
+    table = own_rows.sql.table
+
+    async def explain(subject: str, statement: str) -> str:
+        lines = await _try_on_server(
+            connection, table, subject, lambda connection: connection.fetch(f"explain {statement}")
+        )
+        return "\n".join([line[0] for line in lines])
+
+    compared = {"id=": sql.ids, "key=": [sql["key"]] if subscription.ordered_by else []}
+    for option, columns in compared.items():  # a domain over an enum has an index, but no operators
+        if columns:
+            await explain(option, f"select {', '.join(f'{column} = {column}' for column in columns)} from {sql.name}")
+    ordered = subscription.ordered_by is not None
+    order = sql.order_by("key") if ordered else sql.order_by("priority", "due")
+    claim_plan = await explain(
+        "where=" if table.where else "its claim", f"select from {sql.name} where {sql.ready} order by {order} limit 1"
+    )
+    if table.query is not None:
+        await explain(
+            "query=", f"with claimed as (select * from {sql.name}) select * from ({embeddable(table.query)}) q"
+        )
+    for option, statement in _sample_hooks(own_rows):
+        await explain(option, statement)
+    # Rows that this subscriber does not claim.
+    has_other_rows = table.done or table.dead or table.status or table.where or table.queue
+    is_narrowed = "Index Cond" in claim_plan or any(index.partial for index in sql.info.indexes)
+    if ("Sort" in claim_plan and "Presorted Key" not in claim_plan and "Merge Append" not in claim_plan) or (
+        has_other_rows and not is_narrowed
+    ):
+        _suggest_index(sql, ordered)
+
+
+def _suggest_index(sql: TableSql, ordered: bool) -> None:
+    table = sql.table
+    not_indexable = _NOT_INDEXABLE.search(table.where or "")
+    pending_condition = (
+        (sql.waiting if table.queue or not_indexable else sql.pending).removeprefix("true and ").removeprefix("true")
+    )
+    index = re.sub(r"\s*\n\s*", " ", claim_index_sql(table, sql.name, ordered, pending_condition))
+    warn_of_missing_index(
+        table, log, index, " (add the constant parts of where= to the condition of this one)" * bool(not_indexable)
+    )
+
+
+def _sample_hooks(own_rows: OwnRows) -> Iterator[tuple[str, str]]:
+    """Yield the option's name and the statement of each hook that the table has, filled in for a dummy row."""
+    row = TableRow(name="", body=b"", id=None, claim=Claim(0, 0.0))
+    for option, kind in (("on_done=", DONE), ("on_retry=", RETRY), ("on_dead=", DEAD)):
+        if own_rows.settling.hook_for(kind):
+            yield option, own_rows.settling.hook_script([RowUpdate(row, kind, 0.0, DeadLetter(""))])[0]

@@ -1,0 +1,321 @@
+"""`TableSql`: the SQL fragments from which all statements for a service's own table are built.
+
+A *role* is the purpose of a column, such as `due_rows` or `capped_attempts`. A *fence* is the value by which a
+statement proves that this process still owns a row: the token or the end of its lease.
+
+The table keeps its own name in each statement, because the service's SQL may use it. Our relations and their columns
+begin with ``streamfw_``. An id travels as an integer if it is one, and otherwise as text.
+
+The time is ``statement_timestamp()``, because ``now()`` is outdated in the transaction of a row lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from streamfw.brokerkit.leases.rows import RowId
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.role_values import CLEARED_EXPIRY, RoleValue, TimeValue, initial_value, reset_values
+from streamfw_postgres.schema.identifiers import quoted
+from streamfw_postgres.store.scripts import literal
+
+from .catalog import ColumnInfo, TableInfo
+
+NOW: Final = "statement_timestamp()"
+LOCK_FENCE: Final = -1
+"""The fence of a row whose lock the statement's own session has. A row without any fence must not be done or dead."""
+# Microseconds; a prime, so a renewal by whole seconds changes the mark. See `TableSql.marks_leases`.
+_MARK_MODULUS: Final = 249_989
+_CANONICAL_TEXT: Final = {"citext": "lower({}::text)", "numeric": "trim_scale({})::text"}
+
+
+def all_of(*conditions: str | None) -> str:
+    """Return the conjunction of the conditions that are given."""
+    return " and ".join(filter(None, conditions)) or "true"
+
+
+def embeddable(sql: str) -> str:
+    """Return SQL of the service so that more can follow: without a semicolon, and after the end of a comment."""
+    return sql.strip().rstrip(";") + "\n"
+
+
+class TableSql:
+    """Builds the expressions and conditions for one table. Unless it says otherwise, a method returns SQL.
+
+    - `name`: the table with its schema.
+    - `alias`: the name that qualifies its columns.
+    - `ids`: the qualified columns of the id. `id_names`: their names in our relations.
+    - `id`: the value that becomes a `RowId`.
+    - `id_types`: the types of the arrays that carry ids.
+
+    The conditions on a row:
+
+    - `unfinished`: it is neither done nor dead.
+    - `waiting`: it also has the pending status.
+    - `pending`: it is also in this queue and passes its filter.
+    - `free`: it has no valid lease. This is None for a table without leases.
+    - `ready`: it is pending, free and due.
+    """
+
+    def __init__(self, table: QueueTable, info: TableInfo) -> None:
+        self.table = table
+        self.info = info
+        self.alias = quoted(info.name)
+        self.name = f"{quoted(info.schema)}.{self.alias}"
+        self._id_columns = [info.columns[name] for name in table.ids]
+        self._has_integer_id = len(self._id_columns) == 1 and self._id_columns[0].kind == "integer"
+        self.id_types = ["bigint" if self._has_integer_id else "text"] * len(self._id_columns)
+        self.id_names = [f"streamfw_{index}" for index in range(len(self._id_columns))]
+        self.ids = [f"{self.alias}.{quoted(name)}" for name in table.ids]
+        cast_ids = [f"{column}::{sql_type}" for column, sql_type in zip(self.ids, self.id_types, strict=True)]
+        self.id = cast_ids[0] if len(cast_ids) == 1 else f"array[{', '.join(cast_ids)}]"
+        self._cast_ids = ", ".join(cast_ids)
+        unmarked = self._is_unset("done"), self._is_unset("dead")
+        not_ended = [f"({self.has_status(state)}) is not true" for state in ("done", "dead") if state in table.statuses]
+        self.unfinished = all_of(*unmarked, *not_ended)
+        self.waiting = all_of(*unmarked, table.status and self.has_status("pending"))
+        in_queue = table.queue and f"{self['queue']} = {literal(table.name)}"
+        self.pending = all_of(self.waiting, in_queue, table.where and f"({embeddable(table.where)})")
+        self.free = table.leased_until and self._has_passed("leased_until", "<")
+        self.ready = all_of(self.pending, self.free, table.due and self._has_passed("due", "<="))
+
+    def __getitem__(self, role: str) -> str:
+        """Return the qualified column of a role."""
+        return f"{self.alias}.{quoted(self.table.roles[role])}"
+
+    def column(self, role: str) -> ColumnInfo:
+        """Return the column of a role."""
+        return self.info.columns[self.table.roles[role]]
+
+    def _is_unset(self, role: str) -> str | None:
+        """Return the condition that the column `done` or `is_dead` is not set, or None if the table has no
+        such column.
+        """
+        if role not in self.table.roles:
+            return None
+        if not (column := self.column(role)).is_flag:
+            return f"{self[role]} is null"
+        if column.kind == "integer":
+            return f"coalesce({self[role]}, 0) = 0" if column.nullable else f"{self[role]} = 0"
+        return f"{self[role]} is not true" if column.nullable else f"not {self[role]}"
+
+    def has_status(self, state: str) -> str:
+        """Return the condition for one of `QueueTable.statuses`."""
+        return f"{self['status']} = {literal(self.table.statuses[state])}"
+
+    @property
+    def is_dead(self) -> str:
+        """The condition for rows that are marked as dead."""
+        return f"not ({self._is_unset('dead')})" if self.table.dead else self.has_status("dead")
+
+    # -- times, which a column holds as timestamps or as whole seconds
+
+    def _is_in_seconds(self, role: str) -> bool:
+        return self.column(role).kind == "integer"
+
+    def to_column_time(self, role: str, time: str = NOW, rounding: str = "floor") -> str:
+        """Return a timestamp as a value of a role."""
+        return f"{rounding}(extract(epoch from {time}))::bigint" if self._is_in_seconds(role) else time
+
+    def seconds_from_now(self, role: str, seconds: str) -> str:
+        """Return the value of a role for a time in so many seconds. A coarse column must not round it down."""
+        digits = self.column(role).modifier
+        rounding_margin = f" + {0.5 * 10.0**-digits:f}" if 0 <= digits < 6 else ""
+        return self.to_column_time(role, f"{NOW} + ({seconds}{rounding_margin}) * interval '1 s'", "ceil")
+
+    def as_time(self, role: str) -> str:
+        """Return the column of a role as a timestamp.
+
+        An integer is capped, because a value in milliseconds would be out of range.
+        """
+        # least() ignores a null, so the product with 0 restores it.
+        return (
+            f"to_timestamp(least({self[role]}, 9e12) + 0 * {self[role]})" if self._is_in_seconds(role) else self[role]
+        )
+
+    def as_seconds(self, role: str) -> str:
+        """Return the column of a role as seconds since 1970. No value is out of range."""
+        if self._is_in_seconds(role):
+            return f"{self[role]}::float8"
+        return f"date_part('epoch', {self[role]}::timestamptz)"
+
+    def is_later(self, role: str) -> str:
+        """Return the condition that the time of a role has not come."""
+        return f"{self[role]} > {self.to_column_time(role)}"
+
+    def _has_passed(self, role: str, operator: str) -> str:
+        """Return the condition that the time of a role is null or has passed. `operator` is ``<`` or ``<=``."""
+        has_passed = f"{self[role]} {operator} {self.to_column_time(role)}"
+        return f"({self[role]} is null or {has_passed})" if self.column(role).nullable else has_passed
+
+    # -- values
+
+    def value_sql(self, role: str, value_sql: RoleValue) -> str:
+        """Return a value of `streamfw.brokerkit.own_tables.role_values` as SQL."""
+        column = self.column(role)
+        if isinstance(value_sql, TimeValue):
+            text = self.to_column_time(
+                role, NOW if value_sql is TimeValue.NOW else f"'epoch'::{self._timestamp_type(role)}"
+            )
+        elif role == "token" and value_sql == 0:
+            text = self._token_value("0")
+        else:
+            text = "false" if column.kind == "boolean" else literal(value_sql)
+        return f"({text})::{column.type}"
+
+    def _timestamp_type(self, role: str) -> str:
+        return "timestamptz" if self._is_in_seconds(role) else self.column(role).base
+
+    def unclaimed_value(self, role: str) -> str:
+        """Return the value of a role in a row that was never claimed."""
+        return self.value_sql(role, initial_value(self.table, role, self.column(role)))
+
+    def reset_values(self, copied: Mapping[str, str] | None = None) -> dict[str, str]:
+        """Return the values, by quoted column, that make a row new again. `copied`: the values of a row to insert."""
+        values = reset_values(self.table, self.info)
+        assignments = {quoted(self.table.roles[role]): self.value_sql(role, value) for role, value in values.items()}
+        if self.table.headers and not (column := self.column("headers")).generated:
+            name = quoted(column.name)
+            replace_arguments = ", ".join(map(literal, CLEARED_EXPIRY))
+            old_headers = self["headers"] if copied is None else copied.get(name)
+            if old_headers and column.base == "bytea":
+                assignments[name] = f"decode(replace(encode({old_headers}, 'escape'), {replace_arguments}), 'escape')"
+            elif old_headers:
+                assignments[name] = f"replace({old_headers}::text, {replace_arguments})::{column.type}"
+        return assignments
+
+    def order_by(self, *leading_roles: str) -> str:
+        """Return the columns of an ``order by``: those of these roles, and then those that make it total."""
+        return ", ".join(
+            dict.fromkeys([*(self[role] for role in (*leading_roles, "order") if role in self.table.roles), *self.ids])
+        )
+
+    def key_text(self, value: str) -> str:
+        """Return a key as text that is the same for equal keys, such as 1.0 and 1.00."""
+        return _CANONICAL_TEXT.get(self.column("key").base, "{}::text").format(value)
+
+    def finished_marker(self, role: str) -> str:
+        """Return the value that sets `done` or `is_dead`."""
+        if not (column := self.column(role)).is_flag:
+            return self.to_column_time(role)
+        return "true" if column.kind == "boolean" else "1"
+
+    def capped_attempts(self, value: str) -> str:
+        """Return a number of attempts that fits into its column."""
+        return f"least({value}, {min(self.column('attempts').largest, 2**31 - 1) - 1})"
+
+    # -- ids
+
+    def id_arrays(self, ids: Iterable[RowId]) -> list[Sequence[object]]:
+        """Return ids as the Python values of the array parameters, one per column; see `id_types`."""
+        if len(self._id_columns) == 1:
+            return [list(ids)]
+        composite_ids = [row_id for row_id in ids if isinstance(row_id, tuple)]
+        return [[row_id[index] for row_id in composite_ids] for index in range(len(self._id_columns))]
+
+    def row_ids(self, values: Iterable[RowId | list[str]]) -> list[RowId]:
+        """Convert the values that the server returns for `id` to Python values that can be keys of a dict."""
+        return [tuple(value) if isinstance(value, list) else value for value in values]
+
+    def input_rows(self, arrays_sql: Iterable[str], **column_types: str) -> str:
+        """Return the relation ``streamfw_u``, which unnests `arrays_sql`: those of the ids, and then of `column_types`.
+
+        Its column ``streamfw_n`` numbers the rows.
+        """
+        types = [*self.id_types, *column_types.values()]
+        arrays = ", ".join(f"{value}::{sql_type}[]" for value, sql_type in zip(arrays_sql, types, strict=False))
+        names = ", ".join([*self.id_names, *(f"streamfw_{name}" for name in column_types), "streamfw_n"])
+        return f"unnest({arrays}) with ordinality streamfw_u ({names})"
+
+    def is_input(self) -> str:
+        """Return the condition that joins the table with `input_rows`."""
+        casts = ["" if self._has_integer_id else f"::{column.type}" for column in self._id_columns]
+        return all_of(
+            *(f"{column} = {name}{cast}" for column, name, cast in zip(self.ids, self.id_names, casts, strict=True))
+        )
+
+    def is_not_among(self, values: Iterable[str]) -> str:
+        """Return the condition that a row's id is not in these arrays."""
+        return f"({self._cast_ids}) not in (select {', '.join(self.id_names)} from {self.input_rows(values)})"
+
+    def typed_id(self, name: str, row_id: RowId) -> str:
+        """Return a literal for a column of the id. For an id with a single column, `name` may also be ``id``."""
+        index = self.table.ids.index(name) if name in self.table.ids else 0
+        return f"({literal(row_id[index] if isinstance(row_id, tuple) else row_id)}::{self._id_columns[index].type})"
+
+    # -- leases
+
+    def set_lease(self, token: str, seconds: str) -> str:
+        """Return the assignments that lease a row. See `marks_leases`: a mark adds up to a quarter of a second."""
+        lease_end = self.seconds_from_now("leased_until", seconds)
+        if self.marks_leases:
+            microseconds = (
+                f"(extract(epoch from ({lease_end})::{self._timestamp_type('leased_until')}) * 1000000)::bigint"
+            )
+            mark = f"{token} % {_MARK_MODULUS}"
+            # Round up to the next microsecond whose remainder is the mark.
+            lease_end = self.fence_to_time(
+                f"((({microseconds} - {mark}) / {_MARK_MODULUS} + 1) * {_MARK_MODULUS} + {mark})"
+            )
+        assignment = f"{quoted(self.table.roles['leased_until'])} = {lease_end}"
+        return assignment + (f", {quoted(self.table.token)} = {self._token_value(token)}" if self.table.token else "")
+
+    @property
+    def marks_leases(self) -> bool:
+        """Whether the end of a lease carries a *mark* of its claim, because no column has the token.
+
+        The mark is the token's remainder by `_MARK_MODULUS`, and the end in microseconds has the same remainder. So
+        this needs a column with microseconds.
+        """
+        has_microseconds = not self._is_in_seconds("leased_until") and not 0 <= self.column("leased_until").modifier < 6
+        return has_microseconds and self.table.token is None
+
+    def has_mark(self, token: str) -> str:
+        """Return the condition that a claim with this token has leased the row; see `marks_leases`."""
+        marked = f"{self.fence} % {_MARK_MODULUS} = {token} % {_MARK_MODULUS}"
+        return f"case when isfinite({self['leased_until']}) then {marked} end"
+
+    def has_token(self, token: str) -> str:
+        """Return the condition that the token column has this token."""
+        return f"{self['token']} = {self._token_value(token)}"
+
+    def _token_value(self, number: str) -> str:
+        """Return a token, given as a bigint, in the type of the token column."""
+        base = self.column("token").base
+        return (
+            number
+            if base == "int8"
+            else f"lpad(to_hex({number}), 32, '0')::uuid"
+            if base == "uuid"
+            else f"{number}::text"
+        )
+
+    def fence_to_time(self, microseconds: str) -> str:
+        """Return a fence as a value of ``leased_until``."""
+        time = f"('epoch'::{self._timestamp_type('leased_until')} + {microseconds} * interval '1 microsecond')"
+        return self.to_column_time("leased_until", time)
+
+    @property
+    def fence(self) -> str:
+        """``leased_until`` in microseconds."""
+        return f"(extract(epoch from {self.as_time('leased_until')}) * 1000000)::bigint"
+
+    def is_owned(self) -> str:
+        """Return the condition that joins the table with those rows in `input_rows` that this process still owns.
+
+        No such row is done or dead. If it has a fence, that must match its lease or be `LOCK_FENCE`. If it has none and
+        the table has `on_done` or `on_dead`, it must still be pending.
+        """
+        is_open = self.pending if self.table.on_done or self.table.on_dead else self.unfinished
+        if self.table.leased_until is None:
+            unfenced = is_open != self.unfinished and f"(streamfw_fence is not null or {is_open})"
+            return all_of(self.is_input(), self.unfinished, unfenced or None)
+        if self.table.token is None:
+            fence = f"{self['leased_until']} = {self.fence_to_time('streamfw_fence')}"
+        else:
+            fence = self.has_token("streamfw_fence")
+        passes_fence = (
+            f"case when streamfw_fence is null then {is_open} else streamfw_fence = {LOCK_FENCE} or {fence} end"
+        )
+        return all_of(self.is_input(), self.unfinished, passes_fence)

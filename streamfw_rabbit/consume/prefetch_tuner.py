@@ -1,0 +1,336 @@
+"""`PrefetchTuner`: reacts if the prefetched messages of a queue do not move, behind slow handlers or a key that waits.
+
+Each `RabbitSource` has one. A *standby* is a consumer that waits for its turn as the queue's single active consumer.
+The *attempt log* is a queue in which all processes share records; see `AttemptLog`.
+
+**Without ordering**, messages that have waited here for half a second are requeued if another process can start them.
+That is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a return counts towards the
+delivery limit, so it is not done without these signs.
+
+**With ordering**, a waiting key fills the prefetch, which cannot change. So the channel is replaced by one with a
+larger prefetch. All consumers must agree on it: a quorum queue puts a returned message behind those returned earlier,
+so a consumer that takes a part of them and returns it changes their order. The size is therefore stored in the attempt
+log. The standbys become active one after another, before the new channel does. Each reads the record, and replaces its
+channel too. The record is removed when a process finds the queue short and without consumers.
+
+Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
+larger one. It reads the record again when its consumer has started, because the size may have grown meanwhile.
+Consumers become active in the order of their starts, so none follows one with a larger prefetch.
+
+From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then delivers nothing
+until that one has settled all its messages, so one waiting key would stop all others. The server notifies neither
+consumer. The sign is that messages stay ready although the prefetch is not full. The displaced consumer then replaces
+its channel, which returns its messages in order.
+
+A queue that others have declared may delete messages at its delivery limit. So a message of such a queue is requeued
+only if it has never come back before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final
+
+from streamfw.broker import Subscription
+from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
+from streamfw.errors import BrokerError
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.topology.declarations import TopologyPlan
+from streamfw_rabbit.topology.server_versions import ACTIVE_BY_PRIORITY
+
+from .attempt_log import AttemptLog, AttemptRecord
+from .consumer import PrefetchWindow
+from .retry_publisher import RetryPublisher
+from .unsettled import UnsettledDeliveries
+
+log = logging.getLogger("streamfw.rabbit")
+
+_CHECK_SECONDS: Final = 0.2  # between two checks; a message that was here two checks ago has waited too long
+_MAX_CHECKS_WHILE_FULL: Final = 5  # the time that a full prefetch gets to grow, before health fails
+_QUERY_INTERVAL_SECONDS: Final = 0.5  # between two queries of the queue's counts
+_COOLDOWN_SECONDS: Final = 5.0  # until the next attempt, if handlers have prevented a larger prefetch
+_DELIVERIES_FOR_RESTARTS: Final = 8  # the part of the queue's delivery limit that a larger prefetch leaves unused
+_PREFETCH_RECORD: Final = "prefetch"  # its name in the attempt log
+_IDLE_CHECKS_PER_QUERY: Final = 5  # checks without an arrival before each query whether the consumer is displaced
+_CANNOT_YIELD_REASON: Final = (
+    "a consumer with a higher priority waits for them, but they may be near their delivery limit"
+)
+
+
+class PrefetchTuner:
+    """Watches the prefetch of one source while it has unsettled deliveries; see the top of the module.
+
+    - `requeue_unstarted` requeues the messages whose handlers have not started.
+    - `wake` is called when the source should replace its channel: after `must_yield` is set, or after
+      `proposed_prefetch` is set. In the second case the source then calls `store_larger_prefetch`.
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        plan: TopologyPlan,
+        window: PrefetchWindow,
+        supervisor: ConnectionSupervisor,
+        attempt_log: AttemptLog | None,
+        retries: RetryPublisher | None,
+        *,
+        requeue_unstarted: Callable[[UnsettledDeliveries], Awaitable[None]],
+        wake: Callable[[], None],
+    ) -> None:
+        self._subscription = subscription
+        self._plan = plan
+        self._window = window
+        self._supervisor = supervisor
+        self._requeue_unstarted = requeue_unstarted
+        self._wake = wake
+        self._retries = retries
+        # A consumer with a priority would become active before the standbys have read the record.
+        self._attempt_log = attempt_log if window.can_replace_channel and not plan.source.consumer_priority else None
+        self._task: asyncio.Task[None] | None = None  # runs `_watch`
+        self._next_query_at = 0.0  # loop time before which `_may_query` is false
+        self.is_watching = False  # `_task` is running
+        self.proposed_prefetch = 0  # for a new channel; 0: none
+        self.must_yield = False  # another consumer has displaced this one
+        self._idle_checks = 0  # since the last arrival
+        self._passed_over_count = 0  # successive replies that showed ready messages, since the last arrival
+
+    def watch(self, unsettled: UnsettledDeliveries, owner: Supervisor) -> None:
+        """Watch these deliveries until all are settled, and until the consumer no longer waits for a free worker.
+        Without deliveries, no acknowledgement would end that wait."""
+        self.is_watching = True
+        tasks = owner.child()  # the last watch, which has the same name, may still be ending
+        self._task = tasks.repeat("watching the prefetch", partial(self._watch, unsettled))
+
+    def stop(self) -> None:
+        """Stop watching."""
+        self.is_watching = False
+        self.proposed_prefetch = 0
+        self.must_yield = False
+        self._idle_checks = 0
+        self._passed_over_count = 0
+        self._subscription.pump.crowded(None)
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _watch(self, unsettled: UnsettledDeliveries) -> StepResult:
+        """Check the prefetch at intervals, and report to health if it is stuck. Ends when nothing is left to watch."""
+        pump = self._subscription.pump
+        window = self._window
+        last_tags = deque([unsettled.last_tag()], maxlen=2)  # the last received tag at each of the two latest checks
+        size = window.size
+        full_checks = 0  # successive checks that have found the prefetch full at this size
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            waiting, max_held = pump.held
+            full_checks = full_checks + 1 if waiting >= window.size == size else 0
+            size = window.size
+            if full_checks > _MAX_CHECKS_WHILE_FULL:
+                pump.crowded(f"they fill RabbitMQ's prefetch of {size}")
+            elif self._is_displaced and not self._may_requeue(unsettled):
+                pump.crowded(_CANNOT_YIELD_REASON)
+            else:
+                pump.crowded(None)
+            try:
+                if self._can_be_displaced:
+                    await self._check_displacement(unsettled, last_tags[-1])
+                if not window.is_fixed:
+                    blocked_retries = 0 if self._retries is None else self._retries.blocked_count
+                    stuck = pump.stuck_letters + min(unsettled.withheld_count + blocked_retries, max_held)
+                    await self._share_with_other_consumers(
+                        unsettled, waiting + stuck, last_tags[0] if len(last_tags) > 1 else 0
+                    )
+                # The prefetch is full, and three quarters of it wait.
+                elif unsettled.open_count >= window.size and waiting * 4 >= window.size * 3:
+                    await self._propose_larger_prefetch(unsettled, max_held)
+            except BrokerError as error:
+                log.debug("%s: %s", self._plan.where, error)
+            if not unsettled.open_count and not unsettled.consumer.waits_for_worker:
+                pump.crowded(None)
+                self.is_watching = False
+                return DONE
+            last_tags.append(unsettled.last_tag())
+
+    async def queue_counts(self) -> tuple[int, int]:
+        """Return the numbers of the queue's ready messages and consumers."""
+        self._next_query_at = asyncio.get_running_loop().time() + _QUERY_INTERVAL_SECONDS
+        async with self._supervisor.declarations(f"looking at queue {self._plan.queue!r}") as channel:
+            reply = await channel.queue_declare(self._plan.queue, passive=True)
+        return (0, 0) if reply is None else (reply.message_count or 0, reply.consumer_count or 0)
+
+    async def is_passed_over(self, has_received: bool) -> bool:
+        """Return whether the queue has ready messages that it should give to this consumer, which has none.
+
+        Only one consumer gets the messages of an ordered queue, and a queue that others have declared may be such a
+        queue. A quorum queue does not count its standbys. So only a consumer that `has_received` a message is known to
+        be the active one, and only if no other can displace it by a priority.
+        """
+        may_stand_by = "x-single-active-consumer" in self._plan.arguments or self._plan.declare != "declare"
+        if may_stand_by and (not has_received or self._plan.source.consumer_priority):
+            return False
+        ready, consumers = await self.queue_counts()
+        return ready > 0 and not (may_stand_by and consumers > 1)
+
+    def _may_query(self) -> bool:
+        return asyncio.get_running_loop().time() >= self._next_query_at
+
+    # Without ordering
+
+    async def _share_with_other_consumers(self, unsettled: UnsettledDeliveries, waiting: int, overdue_tag: int) -> None:
+        """Raise the prefetch beside `waiting` messages, and requeue unstarted ones that another process could start.
+
+        `overdue_tag` is the last tag that has been here for too long.
+        """
+        consumer = unsettled.consumer
+        subscription = self._subscription
+        batch_size = subscription.batch or 1
+        running = len(subscription.pump.at_work())
+        unstarted = unsettled.open_count - running - waiting
+        is_occupied = running > (subscription.workers - 1) * batch_size or unstarted > subscription.workers * batch_size
+        is_occupied |= subscription.pump.template_is_occupied
+        consumer.waits_for_worker &= is_occupied
+        consumer.grow_beside_held(waiting)
+        # Messages start in their order, so the unstarted ones are the newest.
+        if (
+            not is_occupied
+            or unstarted <= unsettled.last_tag() - overdue_tag
+            or consumer.is_paused
+            or not self._may_query()
+        ):
+            return
+        ready, consumers = await self.queue_counts()
+        if consumers > 1 and not ready and not consumer.is_changing and not consumer.is_paused:
+            consumer.waits_for_worker = True
+            consumer.shrink(partial(self._requeue_unstarted, unsettled))
+
+    # With a single active consumer
+
+    @property
+    def _can_be_displaced(self) -> bool:
+        connection = self._supervisor.current
+        if connection is None or connection.server_version < ACTIVE_BY_PRIORITY:
+            return False
+        return self._plan.is_single_active_quorum
+
+    @property
+    def _is_displaced(self) -> bool:
+        return self._passed_over_count > 1  # a single reply may count a message that is just being delivered
+
+    async def _check_displacement(self, unsettled: UnsettledDeliveries, earlier_tag: int) -> None:
+        """Set `must_yield` if the consumer is displaced, and the queue waits for retries in this process.
+
+        `earlier_tag` is the last tag that had arrived at the previous check.
+        """
+        if unsettled.last_tag() != earlier_tag or not unsettled.open_count or unsettled.consumer.is_full():
+            self._idle_checks = 0
+            self._passed_over_count = 0
+            return
+        self._idle_checks += 1
+        if self._idle_checks < _IDLE_CHECKS_PER_QUERY or not self._has_retries():
+            return
+
+        self._idle_checks = 0
+        ready, _ = await self.queue_counts()
+        if ready and unsettled.last_tag() == earlier_tag:
+            self._passed_over_count += 1
+        else:
+            self._passed_over_count = 0
+        if self._is_displaced and self._may_requeue(unsettled):
+            self.must_yield = True
+            self._wake()
+
+    def _has_retries(self) -> bool:
+        """Return whether messages wait here or run again. All others are settled soon, without a further delivery."""
+        pump = self._subscription.pump
+        waiting, _ = pump.held
+        return waiting > 0 or any(delivery.attempt > 1 for delivery in pump.at_work())
+
+    def _may_requeue(self, unsettled: UnsettledDeliveries) -> bool:
+        """Return whether these messages can go back to the queue without coming near its delivery limit."""
+        limit = self._plan.arguments.get("x-delivery-limit")
+        if self._plan.declare != "declare" or not isinstance(limit, int):
+            return unsettled.max_return_count == 0
+        return unsettled.max_return_count + _DELIVERIES_FOR_RESTARTS < limit
+
+    # With ordering
+
+    async def _propose_larger_prefetch(self, unsettled: UnsettledDeliveries, max_held: int) -> None:
+        """Ask the source for a new channel with a larger prefetch, if ready messages wait behind the full one."""
+        window = self._window
+        if (
+            self._attempt_log is None
+            or self.proposed_prefetch
+            or window.size_for_next_channel(0, max_held) <= window.size
+            or not self._may_query()
+        ):
+            return
+        ready, consumers = await self.queue_counts()
+        limit = self._plan.arguments.get("x-delivery-limit")
+        # Each consumer's new channel counts as a delivery of these messages.
+        if ready and (
+            not isinstance(limit, int) or unsettled.max_return_count + consumers + _DELIVERIES_FOR_RESTARTS <= limit
+        ):
+            self.proposed_prefetch = window.size_for_next_channel(ready, max_held)
+            self._wake()
+
+    async def store_larger_prefetch(self, can_replace_channel: bool) -> bool:
+        """Store the proposed prefetch for all consumers, if the channel can be replaced now.
+
+        Return whether to replace it.
+        """
+        proposed = self.proposed_prefetch
+        self.proposed_prefetch = 0
+        if can_replace_channel and proposed and self._attempt_log is not None:
+            self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(proposed, pause=math.inf))
+            if await self._attempt_log.flush():
+                text = "%s: waiting messages fill its prefetch of %d; it starts again with %d"
+                log.info(text, self._plan.where, self._window.size, proposed)
+                self._window.agreed_size = proposed
+                return True
+            self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(self._window.agreed_size, pause=math.inf))
+        self._next_query_at = asyncio.get_running_loop().time() + _COOLDOWN_SECONDS
+        return False
+
+    def adopt_stored_prefetch(self, records: Mapping[str, AttemptRecord]) -> bool:
+        """Take over a larger prefetch that another process has stored.
+
+        Return whether the present channel's is smaller.
+        """
+        window = self._window
+        if (
+            self._attempt_log is None
+            or _PREFETCH_RECORD not in records
+            or records[_PREFETCH_RECORD].count <= window.agreed_size
+        ):
+            return False
+        window.agreed_size = records[_PREFETCH_RECORD].count
+        return window.agreed_size > window.size
+
+    async def has_missed_larger_prefetch(self) -> bool:
+        """After a consumer has started, return whether one with a larger prefetch may have started before it."""
+        if self._attempt_log is None:
+            return False
+        await self.sync_prefetch()
+        return self._window.agreed_size > self._window.size
+
+    async def sync_prefetch(self) -> None:
+        """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""
+        window = self._window
+        attempt_log = self._attempt_log
+        if attempt_log is None:
+            return
+        records = await attempt_log.read()
+        if not window.agreed_size and _PREFETCH_RECORD in records and records[_PREFETCH_RECORD].count > window.size:
+            ready, consumers = await self.queue_counts()
+            if not consumers and ready <= window.size:
+                attempt_log.remove(_PREFETCH_RECORD)
+            records = await attempt_log.read()  # again, because a consumer that was counted may have removed it
+        self.adopt_stored_prefetch(records)
+        window.agreed_size = max(window.agreed_size, window.size)
+        if _PREFETCH_RECORD not in records or records[_PREFETCH_RECORD].count < window.agreed_size:
+            attempt_log.put(_PREFETCH_RECORD, AttemptRecord(window.agreed_size, pause=math.inf))
+            await attempt_log.flush()
