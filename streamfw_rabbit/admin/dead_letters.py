@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -373,7 +374,7 @@ class RabbitDeadLetters(DeadLetters):
         properties.raw_headers = {name: value for name, value in header_table.items() if name not in dropped_headers}
         properties.timestamp = int(time.time())  # its age starts again
         origin = visible_headers(taken.properties).get(ORIGIN)
-        for queue in _origin_queues(taken):
+        for queue in _origin_queues(taken, self._name):
             if queue == origin and await self._belongs_to_other_group(queue):
                 continue
             if await _republish(self._publisher, taken, queue, properties, self._name):
@@ -391,16 +392,24 @@ class RabbitDeadLetters(DeadLetters):
         return self._name_clashes[origin]
 
 
-def _origin_queues(taken: TakenMessage) -> list[str]:
+def _origin_queues(taken: TakenMessage, dead_letter_queue: str) -> list[str]:
     """Return the queues that a dead letter may come from: that of a group, a `RabbitQueue`, or the one from which the
     server has moved it.
+
+    With a member of ``class Queues(str, Enum)``, the queues are called ``Queues.ORDERS.shop`` and
+    ``Queues.ORDERS.dead``, while the header has the member's value. Only the name of the latter then tells the origin.
     """
     headers = visible_headers(taken.properties)
     origin = headers.get(ORIGIN)
     group = headers.get(ORIGIN_GROUP)
     queues = [group_queue(origin, group), origin] if origin and group else []
     dead_lettered_from = latest_death(taken.properties.headers)
-    return queues if dead_lettered_from is None else [*queues, dead_lettered_from[0]]
+    if dead_lettered_from is not None:
+        queues.append(dead_lettered_from[0])
+    named_after_member = re.fullmatch(r"([A-Z]\w*\.\w+)\.dead", dead_letter_queue)
+    if named_after_member and group:
+        queues.append(group_queue(named_after_member[1], group))
+    return queues
 
 
 async def _accept_all(taken: TakenMessage) -> bool:

@@ -146,6 +146,27 @@ async def test_a_plain_name_reads_the_queue_of_earlier_releases(url):
     assert sorted(seen) == [1, 2]
 
 
+@pytest.mark.parametrize("broker", BROKERS)
+async def test_a_dead_letter_of_a_member_is_requeued(broker, url):
+    orders = new_queues().ORDERS
+    letters_at = f"{orders.value}.dead" if broker == "kafka" else "Queues.ORDERS.dead"
+    message_id = uuid4().hex
+    seen = []
+
+    @subscriber(orders, group=uuid4().hex)
+    async def ship(order: int) -> DeadLetter | None:
+        seen.append(order)
+        return DeadLetter("no tea") if len(seen) == 1 else None
+
+    async def requeue():
+        return await (await app.connection().dead_letters(letters_at)).requeue([message_id])
+
+    async with App(ship, broker=url).running() as app:
+        await app.publish(orders, 1, message_id=message_id)
+        await eventually(requeue)
+        await eventually(lambda: seen == [1, 1])
+
+
 @pytest.mark.kafka
 async def test_a_transaction_publishes_to_a_member(kafka):
     queues = new_queues()
