@@ -106,11 +106,13 @@ def fields_of(cls: type) -> Mapping[str, FieldInfo]:
     from pydantic.fields import FieldInfo
 
     hints = typing.get_type_hints(cls, include_extras=True)
-    return {
-        field.name: FieldInfo.from_annotated_attribute(hints[field.name], field)
-        for field in dataclasses.fields(cls)
-        if any(isinstance(mark, FieldInfo) and mark.serialization_alias for mark in split_markers(hints[field.name])[1])
-    }
+    aliased_fields = {}
+    for field in dataclasses.fields(cls):
+        markers = [field.default, *split_markers(hints[field.name])[1]]
+        if any(isinstance(marker, FieldInfo) and marker.serialization_alias for marker in markers):
+            default = field.default if isinstance(field.default, FieldInfo) else field
+            aliased_fields[field.name] = FieldInfo.from_annotated_attribute(hints[field.name], default)
+    return aliased_fields
 
 
 def config_of(model: type) -> Mapping[str, object]:

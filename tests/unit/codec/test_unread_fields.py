@@ -94,6 +94,20 @@ def test_a_standard_dataclass_is_inspected_too(body):
     assert "the default arrives" in warning
 
 
+@dataclasses.dataclass
+class WithDefault:
+    cents: int = Field(default=0, serialization_alias="price")
+
+
+class Parcel(BaseModel):
+    line: WithDefault
+
+
+def test_a_field_as_the_default_of_a_standard_dataclass_is_inspected():
+    (warning,) = warnings_for(Parcel)
+    assert "WithDefault publishes its field 'cents' as 'price'" in warning
+
+
 class Computed(BaseModel):
     cents: int
     note: str = Field(default="", exclude=True, serialization_alias="remark")
