@@ -11,7 +11,7 @@ class _WrongUse(TypeError, AttributeError):
 
 
 class UnsupportedMethod:
-    """Takes the place of a method that a class does not support: ``__enter__ = Refusal("..")``.
+    """Takes the place of a method that a class does not support: ``__enter__ = UnsupportedMethod("..")``.
 
     Assign it under ``if not TYPE_CHECKING:``, so that type checkers still report the wrong use. If a subclass
     also inherits the method from a mixin, the mixin's method is used.

@@ -41,13 +41,13 @@ class FetchBuffers(dict[TopicPartition, Any]):
 
     def failed_partitions(self) -> list[TopicPartition]:
         """Return the partitions whose records have raised an error. aiokafka removes other ended buffers at once."""
-        return [tp for tp, fetched in self.items() if type(fetched) is FetchResult and not fetched.has_other_sources()]
+        return [tp for tp, fetched in self.items() if type(fetched) is FetchResult and not fetched.has_more()]
 
     def _take(
         self, tp: TopicPartition, fetched: Any, records: Iterator[Any], max_records: int | None = None
     ) -> list[Any]:
         """Replace `FetchResult.getall`: take all records at once."""
-        if not fetched.has_other_sources() or not fetched.check_assignment(tp):
+        if not fetched.has_more() or not fetched.check_assignment(tp):
             return []
         try:
             taken = self._convert(tp, islice(records, max_records))

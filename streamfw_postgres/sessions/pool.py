@@ -248,7 +248,7 @@ class HandlerPool:
         self.stale.add(getattr(connection, "_con", connection))
         connection.terminate()
         self._return_warm()
-        for holder in cast(Any, self._pool)._reserved_by if self._pool is not None else ():
+        for holder in cast(Any, self._pool)._holders if self._pool is not None else ():
             if holder._in_use is None:
                 holder.terminate()
 
