@@ -215,7 +215,10 @@ async def _batch_before(send: Send, tp: TopicPartition, offset: int) -> tuple[in
 async def _check_for_loss(
     send: Send, doubtful: Mapping[TopicPartition, tuple[LastBatch, int, int]], response: Any
 ) -> None:
-    """Ask the leader whether the `doubtful` partitions have lost records, and mark those that have in `response`."""
+    """Ask the leader whether the `doubtful` partitions have lost records, and mark those that have in `response`.
+
+    Each partition comes with the last batch seen before, and the epoch and end of the last one in `response`.
+    """
     lost = await first_lost_offsets(
         send, {tp: (last_seen.epoch, last_seen.end) for tp, (last_seen, _, _) in doubtful.items()}
     )

@@ -30,7 +30,7 @@ class Server(ListenerGroups):
         self.opened_at = []
         self.removed = []
         self.failures = []
-        self.published = SimpleNamespace(any=has_published, namesakes=set())
+        self.published = SimpleNamespace(has_published=has_published, namesakes=set())
         broker = SimpleNamespace(connection_type=kind or Server, process_local=process_local)
         path = SimpleNamespace(preparer=SimpleNamespace(broadcasts=self.published), codec=JsonCodec())
         self.hub = BroadcastHub(broker, lambda: self, path, set(subscribed), self.failures.append)

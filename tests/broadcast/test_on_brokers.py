@@ -226,7 +226,7 @@ import asyncio, os, signal, sys
 from streamfw import App
 from streamfw.errors import MessagesMissed
 from streamfw_postgres.consume import queue_source
-queue_source._SEEN = 3
+queue_source._SEEN_INTERVAL_SECONDS = 3
 async def main():
     async with App(broker=sys.argv[1]).running() as app, app.listen(sys.argv[2], int) as listener:
         await app.publish(sys.argv[2], 1)

@@ -32,7 +32,7 @@ on_databases = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch):
-    for name in ("EVERY", "LOOK", "REFUSED"):
+    for name in ("REPORT_INTERVAL_SECONDS", "CHECK_INTERVAL_SECONDS", "REFUSED_RETRY_SECONDS"):
         monkeypatch.setattr(process_report, name, 0.05)
     monkeypatch.setattr(process_report, "_REMOVE_TIMEOUT_SECONDS", 30)
     monkeypatch.setitem(sys.modules, "listed_shop", SimpleNamespace())

@@ -77,7 +77,7 @@ class TestTopic(test_kafka.TestKafka):
         store = PostgresBroker(common.dsn, auto_migrate=True)
         async with store.connect() as connection:
             connection.watch("nothing", print)  # starts the listener, which no test then counts as its own task
-            await connection._waking.listener.listening.wait()
+            await connection._wakeups.listener.listening.wait()
             share(
                 monkeypatch,
                 KafkaBroker,

@@ -78,7 +78,7 @@ def it_can_more_than_it_says(patch: pytest.MonkeyPatch) -> None:
 @found_by("test_lanes", "test_nobody_overtakes_what_is_out")
 def it_says_more_than_it_can(patch: pytest.MonkeyPatch) -> None:
     def no_order(self: MemoryQueue, member: object, ordered: bool) -> None:
-        member._ordered = False  # type: ignore[attr-defined]
+        member._is_ordered = False  # type: ignore[attr-defined]
         self._members[member] = False
 
     patch.setattr(MemoryQueue, "join", no_order)

@@ -89,7 +89,7 @@ async def test_a_dead_job_is_retried_alone(app, with_app):
         return len(await letters_of(app, "parts.dead")) == 2
 
     async def failed_again():
-        return (await app.jobs.get(ids["dead"])).started_at > before.started
+        return (await app.jobs.get(ids["dead"])).started > before.started
 
     ids = await with_jobs(app)
     await eventually(dead)

@@ -17,7 +17,7 @@ from django.utils.safestring import mark_safe
 from django.utils.text import format_lazy
 
 from streamfw import App, SyncPublisher, subscriber
-from streamfw.brokerkit.own_tables.publishing import ROWS
+from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
 from streamfw.codec import JsonCodec, MsgpackCodec
 from streamfw.integrations.sync import SyncApp
 from streamfw.testing import SyncTestApp, TestApp
@@ -66,7 +66,7 @@ def encode():
             with pytest.raises((TypeError, ValueError)):
                 sent(wrong)
     assert JsonCodec().encode(Typed.model_construct(text=YES)) == b'{"text":"Ja"}'
-    assert ROWS.encode(Row(text=YES, photo=b"a")) == b'{"text":"Ja","photo":"YQ=="}'
+    assert ROW_CODEC.encode(Row(text=YES, photo=b"a")) == b'{"text":"Ja","photo":"YQ=="}'
 
 
 @subscriber("orders")

@@ -63,7 +63,7 @@ asyncio.run(visit(tasks.app()))
 RETRY = """
 import sqlite3
 from shop import tasks
-from streamfw.integrations.django.admin.store import ask, change
+from streamfw.integrations.django.admin.store import retry_or_cancel, run_on_store
 from streamfw.jobs.listing import list_jobs
 
 statements, connect = [], sqlite3.connect
@@ -76,11 +76,11 @@ def traced(*args, **options):
 sqlite3.connect = traced
 for state in ("dead", "retrying"):
     searches = []
-    ids = [job.id for job in ask(lambda connection: list_jobs(connection, state=state)).jobs]
+    ids = [job.id for job in run_on_store(lambda connection: list_jobs(connection, state=state)).jobs]
     for some in (ids[:1], ids[1:]):
         statements.clear()
-        changed = ask(lambda connection: change(connection, dict.fromkeys(some, "0"), retry=True))
-        assert list(changed.done) == some, changed
+        changed = run_on_store(lambda connection: retry_or_cancel(connection, dict.fromkeys(some, "0"), retry=True))
+        assert list(changed.changed) == some, changed
         reads = [one for one in statements if one.startswith("select") and "streamfw_message" in one]
         searches.append(sum("consumer" in one for one in reads))
     assert len(ids) == 10 and 0 < searches[0] == searches[1], (state, searches)

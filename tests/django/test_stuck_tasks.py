@@ -28,9 +28,9 @@ TASKS = {
 """
 # A test of an orderly end must not depend on how fast the machine closes the app. A hang still fails the test.
 TIME_TO_CLOSE = """
-from streamfw.app import stuck
+from streamfw.app import stuck_tasks
 
-stuck.LAST = 60.0
+stuck_tasks.EXIT_TIMEOUT_SECONDS = 60.0
 """
 TASKS = """
 import fcntl
@@ -219,10 +219,10 @@ def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
     handlers = """
         import time
         from streamfw import subscriber
-        from streamfw.app import stuck
+        from streamfw.app import stuck_tasks
         from streamfw.integrations.django import tasks
 
-        stuck.GRACE = 0.0
+        stuck_tasks.INTERRUPT_GRACE_SECONDS = 0.0
 
         @subscriber("orders", timeout=0.1, attempts=1)
         def ship(order: int) -> None:

@@ -26,9 +26,10 @@ TASKS = {
 }
 """
 OPTIONS = """
-from streamfw.app import stuck
+from streamfw.app import stuck_tasks
 
-stuck.GRACE = 600  # on a busy machine, a case releases its overdue task late, and the worker must not be replaced
+# On a busy machine, a case releases its overdue task late, and the worker must not be replaced.
+stuck_tasks.INTERRUPT_GRACE_SECONDS = 600
 TASKS["default"]["OPTIONS"]["tasks"] = {
     "shop.tasks.fail_thrice": {"attempts": 3, "backoff": Backoff(first=0)},
     "shop.tasks.hang": {"timeout": 0.2},
@@ -93,14 +94,14 @@ def test_a_busy_process_leaves_a_unique_task_waiting(make_project: Callable[[str
         from streamfw.brokerkit.leases.source import TableSource
         from streamfw.integrations.django import tasks
 
-        async def step(source, *arguments, usual=TableSource._step):
+        async def step(source, *arguments, usual=TableSource._claim_or_wait):
             if source._timing.is_caught_up and source.subscription.name == "tasks.default.default":
                 Path("caught-up").touch()
                 if not source.pump.has_idle_worker:  # and a claim from before that has ended
                     Path("busy").touch()
             return await usual(source, *arguments)
 
-        TableSource._step = step
+        TableSource._claim_or_wait = step
         app = tasks.app()
     """
     project.write({"shop/handlers.py": handlers})

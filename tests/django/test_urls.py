@@ -51,7 +51,7 @@ def test_settings_become_urls(project):
         import json
         from django.db import connections
         from streamfw import App
-        from streamfw.integrations.django.configured_brokers import Configured
+        from streamfw.integrations.django.configured_brokers import ConfiguredBroker
         from streamfw.integrations.django.urls import url_of
 
         urls = [url_of(f"django://{{place}}") for place in range({len(TRANSLATED)})]
@@ -64,7 +64,7 @@ def test_settings_become_urls(project):
         for path, schema in paths.items():
             connections.settings["0"]["OPTIONS"] = {{"options": path}}
             assert App(broker="django://0").broker().schema == schema, path
-        assert Configured("", "django://0", {{"schema": "mine"}}).make().schema == "mine"
+        assert ConfiguredBroker("", "django://0", {{"schema": "mine"}}).make().schema == "mine"
         assert "django://" in App().likely_mistakes()[0][1]
         print(json.dumps(urls))
     """)

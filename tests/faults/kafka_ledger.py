@@ -41,7 +41,14 @@ from tests.faults.lines import LineFile, lines_of
 __all__ = ["Commit", "Handled", "Log", "MemberLedger", "Owner", "read", "recording"]
 
 STANDSTILL = 0.25  # seconds that the loop may be late before it is written down
-_COUNTED = ("counts.kept", "counts.fresh", "counts.fenced", "rebalances", "committer.commits", "committer.refused")
+_COUNTED = (
+    "counts.kept",
+    "counts.epochs",
+    "counts.fenced",
+    "rebalance_count",
+    "committer.accepted_count",
+    "committer.refused_count",
+)
 
 
 class MemberLedger(LineFile):

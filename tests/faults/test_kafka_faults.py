@@ -244,7 +244,7 @@ async def test_a_member_whose_loop_stood_still_past_its_session_begins_nothing_t
         await asyncio.sleep(0.005)
 
     async with reading(kafka, topic, group, handle, workers=4) as reader:
-        for owner, name in ((reader.group.committer, "_refused"), (reader.group, "drop_all")):
+        for owner, name in ((reader.group.committer, "_record_refusal"), (reader.group, "drop_all")):
             monkeypatch.setattr(owner, name, noting(getattr(owner, name), lambda: told.append(len(begun))))
         for partition in range(3):
             await publish(kafka, topic, numbered(partition * 100, partition * 100 + 60), partition)

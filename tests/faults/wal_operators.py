@@ -271,7 +271,7 @@ async def operators_run(server, cases):
         await server.facts.administer(f"create database operators_{seed}")
         case, logger = Case(server, server.facts.named(f"operators_{seed}"), seed), logging.getLogger("streamfw")
         with ExitStack() as stack:
-            for owner, name in ((TableRoutes, "prepare"), (LogReader, "_is_free")):
+            for owner, name in ((TableRoutes, "prepare"), (LogReader, "_try_to_take_slot")):
                 stack.enter_context(mock.patch.object(owner, name, _held_back(getattr(owner, name))))
             logger.addHandler(case.subject)
             stack.callback(logger.removeHandler, case.subject)

@@ -239,7 +239,7 @@ async def test_a_pattern_passes_over_the_failures_of_others(kafka: Kafka, caplog
     async with member(kafka, Topic(prefix, pattern=rf"{prefix}\..+"), new_name("group")) as one:
         deliveries = await one.take(len(wanted))
         assert sorted((d.name, d.offset) for d in deliveries) == sorted(wanted)
-        assert sum(part.watermark.open for part in {d.part for d in deliveries}) == len(wanted)
+        assert sum(part.watermark.open for part in {d.owned_partition for d in deliveries}) == len(wanted)
     warnings = [record for record in caplog.records if record.levelname == "WARNING" and "passes over" in record.msg]
     assert sorted(record.args[1] for record in warnings) == [f"{prefix}.later", f"{prefix}.paid-failed"]
 

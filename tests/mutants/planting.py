@@ -8,7 +8,24 @@ from collections import defaultdict
 
 GUARANTEES = {
     "outcomes": ["streamfw/outcome/*.py"],
-    "workers": [f"streamfw/engine/runtime/{part}/*.py" for part in ("working", "calling", "holding", "waiting")],
+    "workers": [
+        f"streamfw/engine/runtime/{module}.py"
+        for module in (
+            "handler_transaction",
+            "key_handover",
+            "key_lanes",
+            "known_retries",
+            "lease_check",
+            "message_expiry",
+            "message_snapshots",
+            "middleware_savepoints",
+            "postponed_deliveries",
+            "retry_queue",
+            "worker_context",
+            "worker_pauses",
+            "worker_pool*",
+        )
+    ],
     "transactions": [
         "streamfw/unit_of_work.py",
         "streamfw/orm/**/*.py",

@@ -133,11 +133,11 @@ async def test_keepalive_reaches_the_socket(url):
 async def test_a_silent_server_ends_a_statement(mysql):
     async with Proxy.to_tcp(mysql.host, mysql.port) as proxy:
         async with MySqlBroker(mysql.at(proxy.host, proxy.port).url, connect_timeout=60).connect() as connection:
-            link = await connection.database.shared.acquire()
+            link = await connection.database.shared_pool.acquire()
             proxy.black_hole()
             with pytest.raises(BrokerUnavailable, match=r"no answer within 0\.1 s"):
                 await link.run("do 0", timeout=0.1)
-            connection.database.shared.release(link)
+            connection.database.shared_pool.release(link)
             proxy.resume()
             assert (await connection.check()).ok
         proxy.cut()

@@ -98,7 +98,7 @@ async def test_one_look_wakes_the_queues_that_have_messages(mysql, url, delayed)
         )
         await eventually(lambda: woken)
         assert list(woken) == ["t"] and (woken["t"] > 0) == (delayed == 10_000)
-        await connection._chores.close()
+        await connection._background_tasks.close()
 
         async def counted(work):
             async def count(session):
@@ -112,4 +112,9 @@ async def test_one_look_wakes_the_queues_that_have_messages(mysql, url, delayed)
             return await connection.database.write(reads)
 
         connection.database.read = counted
-        assert await connection.lookout._waits([rows.consumer for rows in connection._readers.values()]) < 100
+        assert (
+            await connection.poller._seconds_until_due(
+                [rows.consumer for rows in connection._standard_sources.values()]
+            )
+            < 100
+        )

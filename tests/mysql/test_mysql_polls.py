@@ -95,7 +95,7 @@ async def test_a_message_costs_one_claim_unless_others_wait_for_their_time(mysql
         if has_delayed:
             await app.publish("jobs", 2, delay=600)
         else:
-            app.connection().lookout.poll_soon()
+            app.connection().poller.poll_soon()
         await eventually(lambda: handled and ("next_due" in calls or not has_delayed))
     assert calls == (["claim", "claim", "next_due"] if has_delayed else ["claim"])
 

@@ -133,7 +133,7 @@ async def test_errors_of_proxies_and_failovers_pass(mysql, url, caplog):
 
 async def test_after_an_unknown_error_at_the_commit_the_outcome_is_unknown(url):
     async with MySqlBroker(url).connect() as connection:
-        link = await connection.database.shared.acquire()
+        link = await connection.database.shared_pool.acquire()
         with pytest.raises(Lost, match="1399"):
             await link.send([f"xa start '{id(link)}'", "commit"])
         assert link.is_broken
@@ -146,7 +146,7 @@ async def test_no_mode_changes_what_is_read_about_a_table(mysql, url):
     settings = ["sql_mode = ''", "sql_quote_show_create = 0", *[f"sql_mode = '{mode}'" for mode in modes]]
     found = []
     async with MySqlBroker(url).connect() as connection:
-        link = await connection.database.shared.acquire()
+        link = await connection.database.shared_pool.acquire()
         for setting in settings:
             await link.run(f"set sql_quote_show_create = 1, {setting}; set {REQUIRED_VARIABLES}")
             layout = await read_publisher_layout(

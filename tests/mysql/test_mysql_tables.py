@@ -185,7 +185,7 @@ async def test_a_dead_letter_beyond_the_packet_size_holds_up_no_other_row(mysql,
 
     @subscriber(QueueTable("t", id="id", form=form, leased_until="until"))
     async def handle(job: Job):
-        app.connection().standard.dialect._max_packet = 30_000
+        app.connection().standard_table.dialect._max_packet = 30_000
         raise DeadLetter("no")
 
     app = App(handle, broker=url, drain_timeout=2)  # the refused row never settles

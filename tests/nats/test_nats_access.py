@@ -90,7 +90,7 @@ async def test_a_server_that_hangs_up_after_the_login_is_not_flooded(own_nats, m
 
     async def connect_and_break(wire, **options):
         logins.append(await connect(wire, **options))
-        wire.drop(BrokerUnavailable("it has hung up"))
+        wire.abort(BrokerUnavailable("it has hung up"))
 
     monkeypatch.setattr(Wire, "connect", connect_and_break)
     monkeypatch.setattr(client, "_STAGGER_SECONDS", 60)

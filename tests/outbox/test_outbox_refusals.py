@@ -382,7 +382,7 @@ async def test_no_row_is_lost_when_each_step_in_the_store_fails_once(site, monke
 
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:
-        for method in ("look", "sort", "hand_over", "behind_held", "bury"):
+        for method in ("snapshot", "route", "hand_over", "find_rows_behind_held", "store_dead_letters"):
             fail_once(RowRouter, method)
         for method in ("read", "take_turn", "remove_read"):
             fail_once(type(RelayStore.of(app.connection("db")).relays().held()), method)

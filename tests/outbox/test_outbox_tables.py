@@ -23,7 +23,7 @@ async def test_addresses_and_held_rows(local_url):
         relays = app.connection().relays()
         addresses = relays.addresses()
         await relays.announce(COMMON, SHOP, 600)
-        await addresses.register(COMMON, "web", "kafka://a,b")
+        await addresses.note(COMMON, "web", "kafka://a,b")
         assert sorted(await addresses.used(COMMON)) == [("shop", "kafka://a", True), ("web", "kafka://a,b", False)]
 
         messages = [outgoing(text, headers=HEADERS, stored=True) for text in ("ak1", "a-2", "aj3")]

@@ -80,7 +80,7 @@ async def test_a_row_that_kills_its_process_is_dead_after_a_delivery_alone(db):
 @pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease")  # another form of the same
 @pytest.mark.cases("repetition", form="advisory")
 async def test_a_handler_outlasts_its_lease(db, form, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.own_tables.opening.IDLE", 1.0)
+    monkeypatch.setattr("streamfw_postgres.rowlock.source.MIN_IDLE_TIMEOUT", 1.0)
     await db.fill(1)
     async with db.opened(jobs(form, lease=3)) as first, db.opened(jobs(form)) as second:
         rows, taking = await fetch(first), asyncio.create_task(fetch(second))
@@ -162,7 +162,7 @@ async def test_a_lost_row_is_not_handled_again_while_its_success_is_blocked(db, 
         if seen == [1]:
             await eventually(lambda: pumps)
             source = pumps[0].source
-            source.lost(source.out.lose(list(source.out.rows.values())))
+            source.drop_lost(source.in_flight.lose(list(source.in_flight.rows.values())))
 
     pumps = []
     async with db.running(handle, lease=1) as app:

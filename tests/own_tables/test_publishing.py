@@ -166,8 +166,11 @@ async def test_a_time_with_an_offset_is_stored_in_utc_or_as_seconds(db):
 
 
 async def test_a_new_default_of_a_role_is_noticed(db, monkeypatch):
-    for module in ("streamfw_postgres.own_tables.inserts", "streamfw.brokerkit.sql.own_inserts"):
-        monkeypatch.setattr(f"{module}._FRESH", 0.0)
+    for name in (
+        "streamfw_postgres.own_tables.inserts._TABLE_INFO_TTL",
+        "streamfw.brokerkit.sql.own_inserts._LAYOUT_CACHE_SECONDS",
+    ):
+        monkeypatch.setattr(name, 0.0)
     async with db.running(routes={"t": QueueTable("t", id="id", priority="place")}) as app:
         for default in (0, 7):
             await db.sql(

@@ -286,7 +286,7 @@ async def test_a_key_does_not_wait_for_the_lease_of_a_row_that_a_later_row_has_i
 
     async with db.running(handle, lease=3600) as app:
         (source,) = [pump.source for pump in pumps_of(app)]
-        await eventually(lambda: runs and len(source.out.rows) == 3)
+        await eventually(lambda: runs and len(source.in_flight.rows) == 3)
         await db.sql("delete from job where n = 3")
         source.reconnected(False)  # then the source looks at its rows, as at a renewal
         await db.finished(2)

@@ -19,7 +19,9 @@ def locked():
 
 def session(**answers):
     """Each answer is the `side_effect` of an async method."""
-    return Mock(took=0.0, busy=False, **{name: AsyncMock(side_effect=answer) for name, answer in answers.items()})
+    return Mock(
+        last_duration=0.0, busy=False, **{name: AsyncMock(side_effect=answer) for name, answer in answers.items()}
+    )
 
 
 def values_of(method):

@@ -167,7 +167,7 @@ async def test_offsets_on_the_server_outlast_a_new_password(hosted):
     try:
         await bookmark.take()
         change_password(hosted, "next")
-        await bookmark._drop()
+        await bookmark._close_client()
         with pytest.raises(BrokerUnavailable):
             await bookmark.store(1)
         known.append("next")

@@ -87,13 +87,13 @@ async def test_a_silent_connection_is_noticed_and_a_quiet_one_is_kept(own_redis,
             client.flushall()
             for _ in range(3):
                 await eventually(one.source._arrived.set)  # as if its patience had ended
-                await eventually(lambda: one.source._arrived.waiter and not one.source._asked)
+                await eventually(lambda: one.source._arrived.waiter and not one.source._awaits_pong)
             assert (one.source.health().ok, client.smembers("streamfw:channels")) == (True, {b"prices"})
             proxy.black_hole()
             for _ in range(2):
                 await eventually(one.source._arrived.set)
             with pytest.raises(BrokerUnavailable, match="does not answer"):
-                await one._pending
+                await one._pending_fetch
 
 
 async def test_retries_dead_letters_and_replies(own_redis):

@@ -32,7 +32,7 @@ async def test_a_former_owner_changes_nothing(own_redis, client):
         assert not await former.source._pending.renew([old])
         old.attempt = 7
         await former.source._pending.store_attempts([old])
-        await former.source._pending.mark(old, 5)
+        await former.source._pending.store_recovered(old, 5)
         for outcome in (Retry(0), Retry(3600), RELEASE, Drop(), DeadLetter("late")):
             assert [type(error) for error in await former.settle([old], outcome)] == [LeaseLost]
         await former.close()
@@ -54,13 +54,13 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
         before = owners(client)
         assert [type(error) for error in await one.settle([old], outcome)] == [LeaseLost]
         assert owners(client) == before
-        assert one.source.out.rows == {new.id: new}, "it is still renewed"
+        assert one.source.in_flight.rows == {new.id: new}, "it is still renewed"
 
 
 async def test_a_join_that_arrives_late_releases_nothing(own_redis, client):
     async with member(own_redis) as one:
         pending = one.source._pending
-        late = pending.epoch, *pending._times, 0, 0
+        late = pending.epoch, *pending._timeouts_ms, 0, 0
         await one.source.reopen()
         await one.send("orders", b"x")
         await one.take(1)

@@ -105,7 +105,7 @@ async def test_publishes_after_a_nat_has_forgotten_the_idle_connections(own_redi
     async with RedisBroker(f"{own_redis.url}?health_check_interval=300&socket_timeout=3600").connect() as connection:
         await asyncio.gather(*[connection.check() for _ in range(8)])
         for idle in connection._client._sockets.values():
-            idle.heard -= 301
+            idle.last_received_at -= 301
             idle.transport.pause_reading()  # what it sends still arrives, so a repeated message would show
         *checks, answers = await asyncio.gather(
             *[connection.check() for _ in range(8)], connection.publish([outgoing("orders")])
@@ -449,7 +449,7 @@ async def test_a_publisher_learns_whether_its_message_was_sent(own_redis):
         async with broker.connect() as connection:
             proxy.black_hole()
             publishing = asyncio.create_task(connection.publish([outgoing("orders")]))
-            await eventually(lambda: not connection._client._idle)
+            await eventually(lambda: not connection._client._idle_sockets)
             await proxy.refuse()
             proxy.cut()
             assert type((await publishing)[0]) is OutcomeUnknown

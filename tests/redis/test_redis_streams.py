@@ -277,7 +277,7 @@ async def test_a_message_for_an_idle_source_costs_one_blocking_read(own_redis, c
         watcher = one.connection._watcher
 
         def is_idle():
-            watched = len(watcher._reading) == 7 and not watcher._woken and len(watcher._tasks.tasks) == 1
+            watched = len(watcher._read_positions) == 7 and not watcher._woken and len(watcher._tasks.tasks) == 1
             return watched and client.info("clients")["blocked_clients"]
 
         await one.expect_nothing(0)
@@ -302,7 +302,7 @@ def lose_to_a_rival(client):
 async def let_it_stand_by(one, client):
     await one.expect_nothing(0)
     for lost in range(standby.LOSSES_UNTIL_STANDBY):
-        await eventually(lambda: one.connection._watcher._positions and one.source._losses == lost)  # noqa: B023
+        await eventually(lambda: one.connection._watcher._positions and one.source._lost_races == lost)  # noqa: B023
         lose_to_a_rival(client)
     await eventually(lambda: one.connection._standby._positions)
 
@@ -318,7 +318,7 @@ async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, cli
         assert "evalsha" not in calls(client) and calls(client).get("xread", 0) <= 1
 
         one.source.wake()  # as its poll does
-        await eventually(lambda: one.source._losses == standby.LOSSES_UNTIL_STANDBY + 1)
+        await eventually(lambda: one.source._lost_races == standby.LOSSES_UNTIL_STANDBY + 1)
         one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)  # because the stream has become quiet
         client.xadd("orders", {"body": "1"})
@@ -330,7 +330,7 @@ async def test_a_source_that_stands_by_races_again_after_some_polls(own_redis, c
     async with member(own_redis, settings={"poll": 600}) as one:
         await let_it_stand_by(one, client)
         for polls in range(standby.MAX_STANDBY_POLLS):
-            await eventually(lambda: one.source._losses == standby.LOSSES_UNTIL_STANDBY + polls)  # noqa: B023
+            await eventually(lambda: one.source._lost_races == standby.LOSSES_UNTIL_STANDBY + polls)  # noqa: B023
             lose_to_a_rival(client)
             one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)

@@ -3,8 +3,15 @@
 import json
 
 from streamfw_postgres import offsets
-from streamfw_postgres.broker import MIGRATION_SERIES
-from streamfw_postgres.schema.migrations import Migration, MigrationSeries, migration_sql
+from streamfw_postgres.schema.migrations import Migration
+
+try:
+    from streamfw_postgres.broker import MIGRATION_SERIES
+    from streamfw_postgres.schema.migrations import MigrationSeries, migration_sql
+except ImportError:  # the names until 0.9
+    from streamfw_postgres.broker import PARTS as MIGRATION_SERIES
+    from streamfw_postgres.schema.migrations import Part as MigrationSeries
+    from streamfw_postgres.schema.migrations import sql_of as migration_sql
 
 if hasattr(offsets, "OFFSETS"):
     of_offsets = offsets.OFFSETS

@@ -219,7 +219,7 @@ async def epochs(store, url, store_url, name):
 
     await read(name, "commit")
     await read(Shared(Topic(name), store="db"), "journal")
-    replica.SNAPSHOT_AFTER_BYTES = 0
+    replica.SNAPSHOT_AFTER = replica.SNAPSHOT_AFTER_BYTES = 0  # the name until 0.9, and today's
     await read(Shared(Topic(name), store="db"), "snapshot")
 
 

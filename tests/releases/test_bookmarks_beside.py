@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("r
 @only(repetition("d5b3f259"), repetition("d2b1d6aa"), "e040d05c")
 async def test_its_repeats_void_the_bookmark(release, database, monkeypatch):
     """Otherwise a row that it has set back would miss its later changes."""
-    monkeypatch.setattr("streamfw_postgres.wal.bookmarks._STORING", 60.0)
+    monkeypatch.setattr("streamfw_postgres.wal.bookmarks._STORE_TIMEOUT", 60.0)
     place = database.dsn, database.database
     sql = await database.connect()
     try:

@@ -122,3 +122,9 @@ def test_a_running_release_can_start_children_after_an_upgrade(release):
     (release.folder / "doubling.py").write_text(handler)
     runtime = "streamfw.runtime" if release.name == "2c68d70f" else "streamfw.engine.runtime"
     assert release.then("-c", UPGRADED_WHILE_RUNNING.format(runtime=runtime)) == "42\n"
+
+
+def test_the_names_that_a_running_worker_of_django_tasks_sends_to_a_new_child():
+    """The parent pickles them by their module, and may be of an earlier release."""
+    source = (ROOT / "streamfw/integrations/django/tasks/children.py").read_text()
+    assert {"_prepare", "_call"} <= {node.name for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)}

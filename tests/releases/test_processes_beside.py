@@ -54,7 +54,7 @@ async def test_it_runs_before_and_beside_a_listed_process(release, kind, request
 LISTED = """
 import asyncio, sys
 from streamfw import App, subscriber
-from streamfw.observe.stored_reports import read_listed
+from streamfw.observe.presence import read_listed
 
 done = asyncio.Event()
 

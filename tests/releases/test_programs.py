@@ -48,9 +48,15 @@ walk(typer.main.get_command(program), "streamfw")
 ROUTES = """
 from streamfw import App
 from streamfw.dashboard.application import Dashboard
-from streamfw.observe.http.server import _application
+from streamfw.observe.http import server
 
-for name, web in ("dashboard", Dashboard(App())._web), ("process", _application(None, None, True)):
+dashboard = Dashboard(App())
+if hasattr(server, "_application"):  # the names until 0.9
+    of_dashboard, make_asgi_app = dashboard._web, server._application
+else:
+    of_dashboard, make_asgi_app = dashboard._starlette, server._make_asgi_app
+
+for name, web in ("dashboard", of_dashboard), ("process", make_asgi_app(None, None, True)):
     for route in web.routes:
         for method in getattr(route, "methods", ["GET"]):
             print(name, method, route.path)

@@ -26,7 +26,7 @@ async def test_it_ends_the_final_message_and_the_set_is_removed(release, kind, r
     async def is_removed():
         return [await jobs.get(id + end) for end in ("", ".0", ".then")] == [None] * 3
 
-    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP", 0.0)
+    monkeypatch.setattr("streamfw.jobs.keeper._SWEEP_INTERVAL", 0.0)
     url, jobs = store_url(kind, request), Jobs("pages", keep=timedelta(seconds=0.01))
     async with App(page, broker=url, components=[jobs]).running():
         id = await jobs.publish_all("pages", [1, 2], then="merge")

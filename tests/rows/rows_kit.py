@@ -57,7 +57,7 @@ class Process(Member):
         """Note a retry that waits in the process, as the pump does, and wait until its attempt is stored."""
         delivery.attempt = attempt
         self.source.note_attempt(delivery)
-        await self.source._attempts_of_retried.close()
+        await self.source._attempt_writer.close()
 
     async def die(self):
         """End without giving anything back."""
@@ -65,7 +65,7 @@ class Process(Member):
         async def nothing():
             pass
 
-        self.source._give_back = nothing
+        self.source._release_all = nothing
         await self.close()
 
 

@@ -62,7 +62,7 @@ async def test_an_ordered_row_is_put_back_whole_and_with_its_attempt(rows):
         sent = delivery.message_id, b"a1", "a", "acme"
         for attempt, (pause, holds_key) in enumerate([(0.0, False), (BRIEFLY, True), (BRIEFLY, False)], 2):
             await process.retry_in_place(delivery, attempt)
-            process.source.put_back([Waiting(delivery, pause, holds_key)])
+            process.source.requeue([Waiting(delivery, pause, holds_key)])
             (delivery,) = await process.claimed()
             assert (content(delivery), delivery.attempt, delivery.recovered) == (sent, attempt, 0)
     async with rows.process(ordered_by="key") as successor:
@@ -211,7 +211,7 @@ async def test_each_pause_that_is_put_back_holds_its_key(rows):
         await process.put("a1", "a2", "a3", "b1", "b2")
         found = {one.body: one for one in await process.take(5)}
         for text, pause in ((b"a1", BRIEFLY), (b"a2", LONG), (b"b1", LONG)):
-            process.source.put_back([Waiting(found[text], pause, holds_key=True)])
+            process.source.requeue([Waiting(found[text], pause, holds_key=True)])
             await process.source._flush_requeued()
     async with rows.process(ordered_by="key") as successor:
         await successor.put("c1")

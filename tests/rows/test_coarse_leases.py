@@ -37,12 +37,12 @@ async def test_a_claim_without_an_answer_returns_its_attempt_before_the_lease_en
                 )
 
             claim = Claim(1, fraction + LEASE)
-            claims.unanswered.record(claim)
-            while claim in claims.unanswered.search_at:
-                due = max(claims.unanswered.search_at[claim], fraction)
+            claims.in_doubt.record(claim)
+            while claim in claims.in_doubt.search_at:
+                due = max(claims.in_doubt.search_at[claim], fraction)
                 assert due < claim.until
                 stop_clocks(monkeypatch, due)
-                async with claims.unanswered.lock:
-                    await claims.unanswered.search()
+                async with claims.in_doubt.lock:
+                    await claims.in_doubt.search()
 
             assert [row[0] for row in await db.sql("select attempts from job order by id")] == [1, 0, 1]

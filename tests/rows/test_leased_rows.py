@@ -24,7 +24,7 @@ def on(*names):
 
 async def renew(source):
     """Make the renewal that is due after half a lease."""
-    for row in source.out.rows.values():
+    for row in source.in_flight.rows.values():
         row.claim = Claim(row.claim.token, time.monotonic() + LEASE / 2)
     await source._renewer.renew()
 
@@ -94,8 +94,8 @@ async def test_a_late_success_ends_only_the_message_that_has_run(table, has_noti
     source = await table.source()
     _, requested_again, replaced = rows = await fetch(source)
     await table.take_over(*rows)
-    await table.decode_change(table.later, requested_again)
-    await table.decode_change("message_id = '9'", replaced)
+    await table.change(table.later, requested_again)
+    await table.change("message_id = '9'", replaced)
     if has_noticed:
         await renew(source)
     await settle(source, rows, ACK)
@@ -155,7 +155,7 @@ async def test_only_the_rows_of_a_claim_without_an_answer_are_given_back(table):
     source = await table.source()
     await source.fetch(1, 10**8)
     unseen = await fetch(source)
-    source.out.remove([row.id for row in unseen])
+    source.in_flight.remove([row.id for row in unseen])
     source._claimer.in_doubt.record(unseen[0].claim)
     assert [(int(row.body), row.attempt) for row in await fetch(source)] == [(2, 1), (3, 1)]
 

@@ -72,7 +72,7 @@ class Queue:
             assert await self.process.settle([delivery], outcome) == []
             return
         await self.process.retry_in_place(delivery, 2)
-        self.process.source.put_back([Waiting(delivery, outcome.after, True)])
+        self.process.source.requeue([Waiting(delivery, outcome.after, True)])
         await self.process.source._flush_requeued()  # otherwise the next claim would
 
     async def remove(self, **choice):

@@ -8,14 +8,14 @@ import pytest
 PROGRAM = """
 import glob, time
 from streamfw import App, subscriber
-from streamfw.app import listing
+from streamfw.app import process_report
 from streamfw.integrations.sync import SyncApp
 
 @subscriber("orders")
 async def ship(order: int) -> None: ...
 
-listing.LOOK = 0.05
-listing._REMOVING = 20
+process_report.CHECK_INTERVAL_SECONDS = 0.05
+process_report._REMOVE_TIMEOUT_SECONDS = 20
 SyncApp(App(ship, broker="sqlite:///q.db")).publish("orders", 1)
 while not glob.glob("q.db-process-*"):
     time.sleep(0.05)

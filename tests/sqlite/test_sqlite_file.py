@@ -220,9 +220,9 @@ async def test_a_claim_does_not_overtake_a_row_that_leaves_meanwhile(file, monke
         async def overtaken(*arguments):
             rows = await claim(*arguments)
             if event == "lost":
-                source.lost(source.out.lose([first]))
+                source.drop_lost(source.in_flight.lose([first]))
             else:
-                source.put_back([Waiting(first, 3600.0, holds_key=True)])
+                source.requeue([Waiting(first, 3600.0, holds_key=True)])
             return rows
 
         monkeypatch.setattr(source.rows, "claim", overtaken)

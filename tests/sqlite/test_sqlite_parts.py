@@ -72,7 +72,7 @@ def test_a_second_of_long_transactions_is_followed_by_a_gap_for_other_programs(t
         clock = Mock(monotonic=lambda: 0, sleep=lambda _: locked_in_gap.append(driver.in_transaction))
         clock.time.side_effect = [100, 100.9, 101, 102]
         monkeypatch.setattr("streamfw_sqlite.transaction.time", clock)
-        lock = WriteLock(Mock(path="shop.db"), Mock(insist=sqlite3.Connection.execute))
+        lock = WriteLock(Mock(path="shop.db"), Mock(execute_when_free=sqlite3.Connection.execute))
         for _ in range(turns):
             lock.record_busy(seconds)
         for expected in (0, gaps, gaps):
@@ -148,7 +148,7 @@ def test_what_a_declaration_says():
     ],
 )
 def test_a_time_is_stored_as_its_orm_or_index_needs_it(declaration, index, given, stored):
-    assert column(declaration, index).taken(given) == stored
+    assert column(declaration, index).from_json(given) == stored
 
 
 def test_reports_are_as_private_as_their_database_and_are_removed_when_old(file):

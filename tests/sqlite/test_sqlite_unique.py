@@ -91,7 +91,7 @@ async def test_a_row_that_is_claimed_before_it_is_locked_is_not_replaced(app, fi
 
 async def test_a_probe_asks_for_the_row_of_its_key(app, file):
     session = AsyncMock()
-    await unique.UniqueKeys(session, Mock(lock="for update"), "q").probe("u")
+    await unique.UniqueKeys(session, Mock(for_update="for update"), "q").probe("u")
     sql, values = session.rows.await_args.args
     assert sql.endswith("for update nowait")
     assert values == file.column("select id from streamfw_unique")

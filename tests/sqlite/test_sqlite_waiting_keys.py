@@ -31,7 +31,7 @@ async def test_the_backlog_of_a_waiting_key_is_read_once_and_comes_later_in_orde
     async with file.broker().connect() as connection:
         await connection.publish(of_keys(*"a" * 3000))
         source = await connection.open(Subscription("q", ordered_by="key"))
-        source.put_back([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
+        source.requeue([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
         steps, database = [], connection.database
         for worker in (database.write_lock.writer, database._reader):
             await worker.call(lambda w=worker: w.connection.set_progress_handler(lambda: steps.append(1), 100))
@@ -49,7 +49,7 @@ async def test_a_delayed_message_before_a_backlog_is_found(file, marks_at_once):
     async with file.broker().connect() as connection:
         await connection.publish(of_keys("late", delay=3600) + of_keys(*"a" * 10))
         source = await connection.open(Subscription("q", ordered_by="key"))
-        source.put_back([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
+        source.requeue([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
         for key in "bcd":
             await connection.publish(of_keys(key))
             await handled(source)

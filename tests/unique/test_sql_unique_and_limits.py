@@ -182,7 +182,7 @@ async def test_a_row_whose_transaction_broke_after_its_lease_is_not_claimed_whil
         source = await app.connection().open(Subscription("q", "g", transactional=True))
         await app.publish_many("q", [1, 2])
         (running,) = await source.fetch(1, 1000)
-        source.out.locked_ids.add(running.id)  # a transaction that has lost its lock without noticing
+        source.in_flight.locked_ids.add(running.id)  # a transaction that has lost its lock without noticing
         running.claim = Claim(running.claim.token, 0.0)
         site.sql(f"update streamfw_message set leased_until = 1 where id = {running.id}")
         assert [one.body for one in await source.fetch(2, 1000)] == [b"2"]

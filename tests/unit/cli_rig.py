@@ -50,7 +50,7 @@ async def lifespan(app):
     note("ended")
 
 app = App(work, lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
-streamfw.cli.supervisor.lifeline.GRACE = 1.0
+streamfw.cli.supervisor.lifeline.CLOSE_GRACE_SECONDS = 1.0
 
 async def only_first(app):
     note("ran")

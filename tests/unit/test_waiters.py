@@ -27,7 +27,7 @@ class Queue:
     async def reserve(self, keys):
         return set(keys) - self.taken
 
-    def note_front(self, keys): ...
+    def record_front(self, keys): ...
 
     async def read_entries(self, after, limit):
         page = [row for row in sorted(self.rows) if after is None or row[:2] > after][:limit]

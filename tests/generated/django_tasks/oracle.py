@@ -23,7 +23,7 @@ def runs_of(*calls):
         run, id, pid, at = json.loads(line)
         runs.setdefault(run, Run(id, pid, at)).last_seen = at
     ids = {call.id for call in calls}
-    return sorted((run for run in runs.values() if run.id in ids), key=lambda run: run.started_at)
+    return sorted((run for run in runs.values() if run.id in ids), key=lambda run: run.began)
 
 
 def expected(call, lost):

@@ -19,15 +19,15 @@ from tests.services.kafka import Kafka
 def delete_before(monkeypatch: pytest.MonkeyPatch, kafka: Kafka, name: str, cluster: Cluster, step: str) -> list[str]:
     """Delete a topic just before the first call of a step. The returned list has its name from then on."""
     deleted: list[str] = []
-    owners = {"earliest": cluster, "latest": cluster, "ask": cluster.nodes}
+    owners = {"earliest_offsets": cluster, "latest_offsets": cluster, "send_request": cluster.nodes}
     owner = owners.get(step, queues)
     original = getattr(owner, step)
 
     async def call(*arguments: Any, **options: Any) -> Any:
-        if not deleted and (step != "ask" or isinstance(arguments[0], OffsetRequest)):
+        if not deleted and (step != "send_request" or isinstance(arguments[0], OffsetRequest)):
             deleted.append(name)
             await kafka.delete_topic(name)
-            if step == "_read_each":
+            if step == "_read_spans":
                 await kafka.create_topic(name, 1)
         return await original(*arguments, **options)
 
@@ -50,7 +50,14 @@ def see_only(monkeypatch: pytest.MonkeyPatch, cluster: Cluster, topics: list[str
 
 @pytest.mark.parametrize(
     ("step", "has_group"),
-    [("earliest", False), ("latest", False), ("ask", False), ("_ages", False), ("latest", True), ("_ages", True)],
+    [
+        ("earliest_offsets", False),
+        ("latest_offsets", False),
+        ("send_request", False),
+        ("_first_record_ages", False),
+        ("latest_offsets", True),
+        ("_first_record_ages", True),
+    ],
 )
 async def test_a_deleted_topic_is_left_out(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch, step: str, has_group: bool
@@ -73,7 +80,7 @@ async def test_a_topic_that_is_created_again_is_not_waited_for(kafka: Kafka, mon
     kept, doomed = await filled(kafka, 3, 1), await filled(kafka, 3, 1)
     async with desk(kafka.url) as asked:
         see_only(monkeypatch, asked.cluster, [kept, doomed], [])
-        deleted = delete_before(monkeypatch, kafka, doomed, asked.cluster, "_read_each")
+        deleted = delete_before(monkeypatch, kafka, doomed, asked.cluster, "_read_spans")
         ages = {one.name: one.oldest for one in await queues.read_queues(asked.cluster)}
     assert deleted
     assert ages[kept]
@@ -84,7 +91,7 @@ async def test_a_group_keeps_the_ends_of_its_other_topics(kafka: Kafka, monkeypa
     kept, doomed, group = await filled(kafka, 3, 1), await filled(kafka, 3, 1), new_name("group")
     async with desk(kafka.url) as asked:
         await asked.cluster.commit(group, {TopicPartition(name, 0): (1, "") for name in (kept, doomed)})
-        delete_before(monkeypatch, kafka, doomed, asked.cluster, "latest")
+        delete_before(monkeypatch, kafka, doomed, asked.cluster, "latest_offsets")
         (status,) = await read_status(asked.cluster, [group])
         assert {one.topic: one.lag for one in status.partitions} == {kept: 2, doomed: None}
         with pytest.raises(MissingTopic, match="there is no partition"):

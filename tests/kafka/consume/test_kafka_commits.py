@@ -38,7 +38,7 @@ class Server:
         self.records, self.offset, self.text, self.reading = records, 0, "", 0
         self._client = SimpleNamespace(send=None)
 
-    def read_to(self, tp):
+    def next_offset(self, tp):
         return self.reading
 
     async def commit_once(self, offsets, seconds, facts):
@@ -161,7 +161,7 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
         return [Unavailable("no leader", name="orders", message_id="first"), None]
 
     settings = SimpleNamespace(open_limit=4, window_limit=100)
-    opening = SimpleNamespace(settings=settings, subscription=SUBSCRIPTION, retry_name=TP.topic, publish=publish)
+    opening = SimpleNamespace(settings=settings, subscription=SUBSCRIPTION, retry_topic_name=TP.topic, publish=publish)
     owner.rebalance_count, owner.consumer.has_buffered = 0, lambda tp: True
     LongDelayRewriter(waiting, opening).check(owner)
     await asyncio.gather(owner.committer.rewrite_task)

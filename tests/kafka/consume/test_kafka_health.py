@@ -32,7 +32,12 @@ from tests.services.kafka import Kafka, OwnKafka
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in {"EVERY": 0.02, "ASK": 0.1, "QUIET": 60.0, "STALL": 0.4}.items():
+    for name, seconds in {
+        "CHECK_INTERVAL": 0.02,
+        "QUERY_INTERVAL": 0.1,
+        "REPORT_AFTER": 60.0,
+        "STALL_AFTER": 0.4,
+    }.items():
         monkeypatch.setattr(watch, name, seconds)
 
 

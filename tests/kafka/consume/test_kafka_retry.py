@@ -460,7 +460,7 @@ async def test_a_settlement_that_failed_half_way_is_repeated_without_a_second_re
     async with member(kafka, Topic(name, retry_topic=True), new_name("group")) as one:
         source: Any = one.source
         taken = await one.take(3)
-        publish, calls = source._opening.publish, 0
+        publish, calls = source._joiner.publish, 0
 
         async def fail_once(messages: Any) -> Any:
             nonlocal calls
@@ -470,10 +470,10 @@ async def test_a_settlement_that_failed_half_way_is_repeated_without_a_second_re
                 return [None, BrokerUnavailable("the second was not accepted")]
             return await publish(messages)
 
-        monkeypatch.setattr(source._opening, "publish", fail_once)
+        monkeypatch.setattr(source._joiner, "publish", fail_once)
         assert await one.settle(taken[:2], Retry(3600.0)) == []
         await one.acknowledge(taken[2:])
-        retry = source._opening.retry_topic_name
+        retry = source._joiner.retry_topic_name
     assert calls == 2
     assert sorted(record.value for record in await read(kafka, retry)) == [b"0", b"1"]
 

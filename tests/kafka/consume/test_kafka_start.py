@@ -84,7 +84,7 @@ async def test_offsets_that_are_not_there_become_the_nearest(kafka: Kafka, caplo
         assert offsets(await one.take(3)) == [(0, 2), (0, 3), (0, 4)]
         await fill(kafka, name, [b"new"], partition=1)
         assert offsets(await one.take(1)) == [(1, 5)]
-        assert one.source.jumps == 0  # type: ignore[attr-defined]
+        assert one.source.jump_count == 0  # type: ignore[attr-defined]
     assert "1000" in caplog.text and "ends at 5" in caplog.text
 
 

@@ -398,7 +398,7 @@ async def test_what_a_rebalance_starts_while_the_source_closes_is_ended(
     app = App(handle, brokers={"default": broker_of(kafka)})
     async with app.running():
         source: Any = pumps_of(app)[0].source
-        transactions: Any = source._opening.transactions
+        transactions: Any = source._joiner.transactions
         end = GroupConsumer.leave_and_close
 
         async def end_in_a_rebalance(consumer: GroupConsumer, seconds: float) -> None:
@@ -430,7 +430,7 @@ async def test_an_opening_that_is_broken_off_ends_its_producers(kafka: Kafka, mo
         with pytest.raises(BrokerUnavailable, match="after all"):
             await connection.open(Subscription(orders, transactional=True, group=orders))
     assert fenced == [2]
-    assert (openings[0]._producers, openings[0]._ending.tasks) == ({}, set())
+    assert (openings[0]._producers, openings[0]._stopping_tasks.tasks) == ({}, set())
 
 
 async def test_a_producer_that_cannot_start_ends_the_other_starts(
@@ -450,7 +450,7 @@ async def test_a_producer_that_cannot_start_ends_the_other_starts(
     monkeypatch.setattr(TransactionalProducers, "_start_producer", start)
     connection: Any
     async with broker_of(kafka).connect() as connection:
-        transactions = connection._transactions(Subscription("orders", transactional=True, group="shop"))
+        transactions = connection._create_transactions(Subscription("orders", transactional=True, group="shop"))
         with pytest.raises(BrokerUnavailable, match="no coordinator"):
             await transactions.fence([TopicPartition("orders", 0), TopicPartition("orders", 1)])
         assert ended == [0]

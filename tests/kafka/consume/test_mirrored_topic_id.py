@@ -12,7 +12,7 @@ async def id_at(cluster_id, hosts, topic):
         brokers = [(number, host, 9092, None, {}) for number, host in enumerate(hosts)]
         return SimpleNamespace(error_code=0, cluster_id=cluster_id, brokers=brokers, high=0, low=topic)
 
-    return await fetch_full_id(SimpleNamespace(nodes=SimpleNamespace(ask=ask)), "orders")
+    return await fetch_full_id(SimpleNamespace(nodes=SimpleNamespace(send_request=ask)), "orders")
 
 
 @pytest.mark.parametrize(

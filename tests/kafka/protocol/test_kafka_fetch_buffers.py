@@ -88,7 +88,7 @@ async def test_records_and_positions_are_those_of_aiokafka(
 
     def read(make: RecordConverter | None) -> list[object]:
         (result, state), seen = fetched(log, make, start, aborted, isolation), []
-        while result.has_other_sources():
+        while result.has_more():
             seen.append(([record.offset for record in result.getall(most)], state.position))
         return seen
 

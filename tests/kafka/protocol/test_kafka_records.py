@@ -302,13 +302,13 @@ async def test_a_batch_that_is_broken_loses_nothing_of_others(kafka: Kafka) -> N
     async with member(kafka, name, group, broker=broker_of(kafka, commit_every=0.01)) as one:
         source: Any = one.source
         client = source.group.consumer
-        await eventually(lambda: all(client.buffered(tp) for tp in source.group.partitions))
+        await eventually(lambda: all(client.has_buffered(tp) for tp in source.group.partitions))
         *_, last = client._fetcher._records
         client._fetcher._records[last].getall = broken
         with pytest.raises(BrokerUnavailable, match="Invalid CRC"):
             await source.fetch(100, 2**20)
-        ticks = client.heartbeats
-        await eventually(lambda: client.heartbeats > ticks + 1)  # with commits between them
+        ticks = client.heartbeat_count
+        await eventually(lambda: client.heartbeat_count > ticks + 1)  # with commits between them
         assert set((await committed(kafka, name, group)).values()) == {0}
         await one.reopen()
         assert sorted(offsets(await one.take(10))) == [(p, at) for p in (0, 1) for at in range(5)]

@@ -246,7 +246,7 @@ async def test_a_consumer_group_is_continued(site):
 
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
     for module in (chunk_cache, topic_log):
-        monkeypatch.setattr(module, "CACHE", 4 << 20)
+        monkeypatch.setattr(module, "CACHE_BYTES", 4 << 20)
     monkeypatch.setattr(topic_log, "SEQUENTIAL_FETCH_BYTES", 1 << 16)
     chance, decoded, keep = random.Random(1), [], chunk_cache.ChunkCache._add_chunk
     monkeypatch.setattr(

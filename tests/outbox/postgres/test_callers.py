@@ -97,7 +97,7 @@ async def test_rows_and_cursors_of_psycopg(url, database, emit):
                 await app.publish("sold", 1, key="k", using=one)
                 await app.publish_many("sold", [2, 3], key="k", using=one)
                 await app.publish_unique("job", 1, "key", broker="db", using=one)
-                one.to_commit()
+                one.commit()
         await eventually(lambda: target.numbers == [1, 2, 3] * 5)
 
 

@@ -31,7 +31,7 @@ MARKED = 3  # queues that notify in a crowd, once per period
 
 
 async def asleep(app, broker="default"):
-    await app.connection(broker)._waking.listener.listening.wait()
+    await app.connection(broker)._wakeups.listener.listening.wait()
     clock = asyncio.get_running_loop().time
     sources = [pump.source for pump in helpers.pumps_of(app)]
     await eventually(

@@ -51,7 +51,7 @@ async def test_commits_wake_the_relay(url, pooled, database, emit):
 
     target = Target("a")
     async with app_of(True, direct_url=url, auto_migrate=True).running() as worker, app_of(False).running() as web:
-        web.connection("db")._waking.wakes = WakeRegistry()  # as in another process
+        web.connection("db")._wakeups.wakes = WakeRegistry()  # as in another process
         for number, publish in enumerate([by_asyncpg, by_psycopg, lambda: web.publish("sold", 2, key="k")]):
             if not emit:
                 await asleep(worker, "db")

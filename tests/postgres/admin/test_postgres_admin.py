@@ -181,7 +181,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
     await _dead(on, b"1", b"2")
     letters = await on.connection.dead_letters("q.dead")
     monkeypatch.setattr("streamfw_postgres.admin.dead_letters._REQUEUE_BATCH_SIZE", 1)
-    requeued = letters._requeued  # type: ignore[attr-defined]
+    requeued = letters._requeue_batch  # type: ignore[attr-defined]
 
     async def and_again(*args: object) -> object:
         answer = await requeued(*args)
@@ -194,7 +194,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
         await source.close()
         return answer
 
-    letters._requeued = and_again  # type: ignore[attr-defined]
+    letters._requeue_batch = and_again  # type: ignore[attr-defined]
     assert await letters.requeue() == 2
     assert {m.headers[ERROR] for m in await letters.list()} == {"again"}
 

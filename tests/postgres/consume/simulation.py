@@ -79,7 +79,7 @@ class Server:
 class Process:
     """One source, and its connection to the server. While `runs` is clear, it sends nothing."""
 
-    took = ROUND_TRIP
+    last_duration = ROUND_TRIP
 
     def __init__(self, server, poll, batches, is_relay):
         self.runs = asyncio.Event()
@@ -88,7 +88,7 @@ class Process:
         self.poller = Poller(self, "streamfw", poll, self.tasks)
         host = Mock(statements=SQL, poller=self.poller, shared=lambda _: self, sessions=Mock(timeout=30), closed=False)
         host.settings = Mock(schema="streamfw", poll=poll, max_body=1000)
-        host.upkeep = Mock(next=lambda at, _: at + 3600, depth=AsyncMock(return_value=(0, 0, 0)))
+        host.upkeep = Mock(next_aligned_time=lambda at, _: at + 3600, measure_depth=AsyncMock(return_value=(0, 0, 0)))
         batchers = Batchers(host.sessions, "streamfw", self.poller, self.tasks)
         batchers.unordered.connection = self
         batchers.unordered.is_refused = not batches

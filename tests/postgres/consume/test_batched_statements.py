@@ -27,7 +27,7 @@ class Server:
     """Each queue has two rows. Only even ids can be acknowledged."""
 
     def __init__(self, keyed=False, members=1, finds_much=True):
-        self.took = 0.002
+        self.last_duration = 0.002
         self.pages = 1
         self.error = None
         self.sent = []
@@ -39,7 +39,7 @@ class Server:
     async def fetch(self, _sql, *values):
         self.sent.append(values)
         ids, _, consumers, *_ = values
-        await asyncio.sleep(self.took)
+        await asyncio.sleep(self.last_duration)
         if self.error:
             raise self.error
         rows = [(consumer, f"{consumer}{letter}") for letter in "ab" for consumer in consumers]
@@ -87,7 +87,7 @@ async def test_acknowledgements_wait_briefly_for_a_claim(keyed):
         second = await started(server.ack(4))
         event()
         assert await first == await second == 1
-        assert now() - began == about(wait + server.took)
+        assert now() - began == about(wait + server.last_duration)
     assert [len(values) for values in server.sent] == [12 if keyed else 9] * 4
 
 
@@ -95,7 +95,7 @@ async def test_acknowledgements_wait_briefly_for_a_claim(keyed):
 @in_virtual_time
 async def test_they_wait_only_if_claims_are_frequent(gap, acknowledged):
     server = Server(finds_much=False)
-    server.took = gap
+    server.last_duration = gap
     for _ in range(60):
         await server.claim(1)
     assert await server.ack(2) == acknowledged
@@ -105,9 +105,9 @@ async def test_they_wait_only_if_claims_are_frequent(gap, acknowledged):
 async def test_nobody_waits_behind_a_stuck_statement():
     server = Server()
     for _ in range(2):
-        server.took = 0.1
+        server.last_duration = 0.1
         assert await server.claim(1) == answer(1)
-        server.took = 5
+        server.last_duration = 5
         began = now()
         stuck = await started(server.claim(1))
         for _ in range(2):
@@ -154,11 +154,11 @@ async def test_closing_answers_every_caller():
 @in_virtual_time
 async def test_members_that_divide_the_keys_leave_time_to_each_other(keyed, rest):
     server = Server(keyed, members=5)
-    server.took = 0.01
+    server.last_duration = 0.01
     began = now()
     for _ in range(3):
         await server.claim(1)
-    assert now() - began == about(3 * server.took + rest)
+    assert now() - began == about(3 * server.last_duration + rest)
 
 
 @in_virtual_time

@@ -34,7 +34,7 @@ async def test_claims_start_behind_each_priority_and_look_for_late_commits_once_
     claimer = source_on(role)._claimer
     assert [row.id for row in (await claimer.claim(4, 10**8)).deliveries] == [4, 7, 2, 9]
     for _ in range(2):
-        assert not (await claimer.claim(4, 10**8)).some
+        assert not (await claimer.claim(4, 10**8)).found_rows
     assert [starts for *_, starts, _, _, _ in values_of(role.fetch)] == [[0], [0, 7, 9], [0]]
 
 
@@ -74,7 +74,7 @@ async def test_open_rows_are_lost_with_the_keys_but_not_with_the_permits(left, k
     source = source_on(session(fetch=[[record(1)]]))
     (row,) = (await source._claimer.claim(1, 10**8)).deliveries
     source._owns_keys = keyed
-    source._shards = Mock(until=now() + left)
+    source._shards = Mock(valid_until=now() + left)
     source._check_leases()
     assert (row.lost, source._shards.lose_all.called) == (is_lost, left < 0)
 

@@ -131,6 +131,6 @@ def test_a_poll_is_repeated_if_a_claim_may_have_taken_its_rows():
     timing.record_claim_start(2.0)
     timing.record_claim_result(found_rows=False, is_last=False)
     timing.on_poll_result(has_ready_rows=True, needs_tick=False, sent_at=1.0, can_batch=True, is_claiming=False)
-    assert (timing.claim_is_due, poller.again.call_count) == (False, 1)
+    assert (timing.claim_is_due, poller.poll_again.call_count) == (False, 1)
     timing.on_poll_result(has_ready_rows=True, needs_tick=False, sent_at=3.0, can_batch=True, is_claiming=False)
-    assert (timing.claim_is_due, poller.again.call_count) == (True, 1)
+    assert (timing.claim_is_due, poller.poll_again.call_count) == (True, 1)

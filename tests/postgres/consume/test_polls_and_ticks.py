@@ -25,7 +25,8 @@ def polling(*shards):
     role.fetch.return_value = []
     poller = Poller(role, "streamfw", 10, Supervisor())
     sources = [
-        Mock(**{"to_poll.return_value": PollRequest(1, own, False), "polled.return_value": True}) for own in shards
+        Mock(**{"poll_request.return_value": PollRequest(1, own, False), "on_poll_result.return_value": True})
+        for own in shards
     ]
     for source in sources:
         poller.add(source)
@@ -84,10 +85,10 @@ async def test_each_source_learns_of_a_failed_or_slow_poll():
         await asyncio.sleep(1)
     for source in sources:
         assert source.record_shared_request.mock_calls == [
-            call(about(began), answered=False),
-            call(about(began + 1), answered=True),
+            call(about(began), got_reply=False),
+            call(about(began + 1), got_reply=True),
         ]
-        source.on_poll_result.assert_called_once_with(ready=False, needs_tick=True, sent=about(began))
+        source.on_poll_result.assert_called_once_with(has_ready_rows=False, needs_tick=True, sent_at=about(began))
     assert closed.mock_calls == []
 
 
@@ -128,12 +129,12 @@ async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should
 @pytest.mark.parametrize(
     ("load", "changes", "claims", "tick"),
     [
-        ("empty", {"rows": 0}, False, math.inf),
-        ("empty", {"rows": 0, "skipped_rows": True}, True, 0.02),
+        ("empty", {"row_count": 0}, False, math.inf),
+        ("empty", {"row_count": 0, "skipped_rows": True}, True, 0.02),
         ("steady", {}, False, math.inf),
         ("steady", {"is_notified": False}, False, 2 * BURST_SECONDS),
         ("draining", {}, False, 2 * BURST_SECONDS),
-        ("backlog", {"rows": 0}, True, 7),
+        ("backlog", {"row_count": 0}, True, 7),
         ("backlog", {"was_full": True, "skipped_rows": True}, True, 7),
     ],
 )
@@ -142,7 +143,7 @@ async def test_what_follows_a_claim_in_a_burst(load, changes, claims, tick):
     timing = timing_of(in_burst=True)
     timing.tick_ended(timing.start_tick(), NOTHING, 0, may_idle=True)
     timing.load = load
-    timing.plan_next_claim(**{"rows": 2, "was_full": False, "skipped_rows": False, "is_notified": True} | changes)
+    timing.plan_next_claim(**{"row_count": 2, "was_full": False, "skipped_rows": False, "is_notified": True} | changes)
     assert (timing.claim_is_due, timing.tick_at - now()) == (claims, about(tick))
 
 
@@ -189,10 +190,12 @@ async def test_only_a_busy_relay_without_a_backlog_spaces_its_claims(is_relay):
 async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monkeypatch):
     monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 0.02)
     claimer = session(
-        look=lambda *other: NOTHING._replace(should_claim=bool(other)), due=lambda: NOTHING, ticked=lambda row: row
+        scan=lambda *other: NOTHING._replace(should_claim=bool(other)),
+        release_due_rows=lambda: NOTHING,
+        apply_tick=lambda row: row,
     )
     claimer.has_rows_in_flight = False
-    background = Mock(took=0.25)
+    background = Mock(last_duration=0.25)
     timing = timing_of()
     answered = Mock()
     ticks = QueueScanner(claimer, timing, 1, background, answered, Supervisor())
@@ -219,7 +222,7 @@ async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monke
         (2, True),
         (2, True),
     ]
-    background.took = 0
+    background.last_duration = 0
     await tick(1)
     assert ticks.scans_quickly
 
@@ -261,7 +264,7 @@ async def test_a_source_looks_for_neighbours_once_a_second_and_locks_once():
 
 @in_virtual_time
 async def test_the_depth_is_measured_only_while_it_is_read():
-    upkeep = session(depth=None)
+    upkeep = session(measure_depth=None)
     upkeep.next_aligned_time = lambda at, period: at + period
     gauge = DepthGauge(upkeep, Supervisor())
     gauge.start()

@@ -30,7 +30,7 @@ IS_SLEEPING = (
 @pytest.fixture
 async def on(database, monkeypatch):
     """No poll comes, the traffic counts as dense, and acknowledgements wait for the next claim."""
-    for name in ("LINGER", "DENSE", "STUCK"):
+    for name in ("MAX_ACK_DELAY", "DENSE_CLAIM_INTERVAL", "STUCK_SECONDS"):
         monkeypatch.setattr(batching, name, 3600)
     monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 3600)
     async with kit(database, poll=60, lease=3600) as made:
@@ -41,7 +41,7 @@ async def waiting(on, count, order):
     """Return sources that have found nothing, and their fetches."""
     sources = [await on.open(f"q{number}", ordered_by=order) for number in range(count)]
     fetches = asyncio.gather(*map(fetch, sources))
-    await on.connection._waking.listener.listening.wait()
+    await on.connection._wakeups.listener.listening.wait()
 
     async def is_quiet():
         before = on.connection.sent
@@ -91,7 +91,7 @@ async def test_a_locked_acknowledgement_holds_up_no_other_queue(on, order, monke
         await on.sql.execute("select from streamfw.message where id = 1 for update")
         sources[1].wake()
         assert bodies(await fetch(sources[1])) == [b"2"]
-        await eventually(lambda: len(sources[1].out.rows) == 1)
+        await eventually(lambda: len(sources[1].in_flight.rows) == 1)
         assert not acks.done()
     assert await acks == [(), ()]
 

@@ -25,7 +25,7 @@ async def _limited(on, form="lease"):
 
 @pytest.mark.parametrize(
     ("form", "step"),
-    [("lease", "_stop_tasks"), ("lease", "_give_back"), ("rowlock", "_give_back"), ("advisory", "_give_back")],
+    [("lease", "_stop_tasks"), ("lease", "_release_all"), ("rowlock", "_release_all"), ("advisory", "_release_all")],
 )
 async def test_a_cancelled_close_frees_permits_and_locks(on, form, step, monkeypatch):
     first = await _limited(on, form)
@@ -72,7 +72,7 @@ async def test_a_cancelled_close_does_not_wait_for_a_silent_server(on, monkeypat
         await asyncio.sleep(0)
 
     monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSE_TIMEOUT_SECONDS", 0.2)
-    monkeypatch.setattr(source, "_give_back", interrupted)
+    monkeypatch.setattr(source, "_release_all", interrupted)
     monkeypatch.setattr(source, "_disconnect", asyncio.Event().wait)
     closing = asyncio.create_task(source.close())
     await eventually(closing.done)
@@ -90,7 +90,7 @@ async def test_a_cancellation_inside_the_disconnect_leaves_no_lock(on, monkeypat
         await asyncio.sleep(0)
         await disconnect()
 
-    monkeypatch.setattr(source, "_give_back", AsyncMock(side_effect=BrokerUnavailable("away")))
+    monkeypatch.setattr(source, "_release_all", AsyncMock(side_effect=BrokerUnavailable("away")))
     monkeypatch.setattr(source, "_disconnect", interrupted)
     closing = asyncio.create_task(source.close())
     await asyncio.wait([closing])

@@ -189,7 +189,7 @@ async def test_shards_stay_if_the_new_member_leaves_again(on: Kit) -> None:
     assert await ack(first, running) == ()
 
 
-@pytest.mark.parametrize("step", ["_begin_leaving", "_give_back"])
+@pytest.mark.parametrize("step", ["_choose_leaving_shards", "_release_rows"])
 async def test_a_member_renews_its_share_while_a_handover_gets_no_answer(on: Kit, monkeypatch, step: str) -> None:
     """A handover uses the sessions of claims, whose time limits may be longer than the lease."""
     first = await _ordered(on)

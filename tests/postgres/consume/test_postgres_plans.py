@@ -125,7 +125,7 @@ PUBLISH_VALUES = (
 # index.
 STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "claim": (*CLAIM_IN_TIME, MANY),
-    "unseen": ("int, bigint, bigint[]", "1, 42, array[0]", None),
+    "find_unseen": ("int, bigint, bigint[]", "1, 42, array[0]", None),
     "claim_ordered": (
         f"{CLAIM[0]}, bigint[], bigint, bigint, text[], text",
         f"{CLAIM[1]}, array[1, 2], {ALL_SHARDS}, 9, array['hot'], '3:9:5'",
@@ -156,7 +156,7 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
         300,
     ),
     "renew": ("bigint[], bigint[], float8", f"{SOME}, array[0], 30", MANY),
-    "publish_one": (
+    "publish_to_one_queue": (
         "text, text[], text[], bytea[], bytea[], int[]",
         "'q', array['a', 'b'], array[null, 'k'], array[null, null]::bytea[], array['x', 'y']::bytea[], array[0, 0]",
         200,
@@ -173,10 +173,10 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "lock_claim": LOCK,
     "lock_claim_for_journal": LOCK,
     "lock_lease": ("bigint[], bigint, float8", f"{SOME}, 42, 30", MANY),
-    "lock_interrupted": ("bigint[]", SOME, MANY),
-    "lock_done": ("bigint[]", SOME, MANY),
-    "lock_done_noted": ("bigint[], int, bigint", f"{SOME}, 1, 7", MANY),
-    "lock_not_acked": (
+    "lock_mark_interrupted": ("bigint[]", SOME, MANY),
+    "lock_delete": ("bigint[]", SOME, MANY),
+    "lock_delete_with_entry": ("bigint[], int, bigint", f"{SOME}, 1, 7", MANY),
+    "lock_write_not_acked": (
         "bigint[], bigint[], int[], float8[], bytea[], text",
         "array[2, 4, 6, 8], array[0, 0, 0, 0], array[1, 2, 3, 4], array[9, 0, 0, 0], "
         "array[null, null, null, null]::bytea[], 'q'",
@@ -189,18 +189,18 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
         f"{SOME}, array[0], 1, 9",
         1000,
     ),
-    "publish_unkept": (PUBLISH_TYPES, PUBLISH_VALUES, 200),
+    "publish_if_subscribed": (PUBLISH_TYPES, PUBLISH_VALUES, 200),
     "publish_in_transaction": (PUBLISH_TYPES, PUBLISH_VALUES, 200),
     "ensure_queue": ("text", "'q'", CALL),
     "register_group": ("text, text", "'q', 'a'", CALL),
     "sweep_replies": ("text, text", "'streamfw.reply.', 'streamfw.reply.x'", 200),
     "remove_listeners": ("text, text, float8", "'small', 'a', 300", 200),
-    "orphans": ("", "", 200),
-    "turned_back": ("float8", "3600", None),
+    "remove_orphans": ("", "", 200),
+    "shorten_leases": ("float8", "3600", None),
     "remove_group": ("text, text", "'small', 'a'", CALL),
     "end_late": ("bigint[], text[], float8[]", f"{SOME}, {SOME}::text[], {SOME}", MANY),
     "unlocked": ("bigint[]", SOME, MANY),
-    "exist": ("bigint[]", SOME, 1000),
+    "existing_ids": ("bigint[]", SOME, 1000),
     "ours": ("bigint[], bigint[]", f"{SOME}, array[0]", 1000),
     "sizes": ("bigint[], bigint[]", f"{SOME}, array[0]", 1000),
     "bodies": ("bigint[], bigint[]", f"{SOME}, array[0]", 1000),
@@ -213,17 +213,17 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "make_fair": ("int", "3", CALL),
     "join_turns": ("bigint[]", SOME, MANY),
     "end_holds": ("int, bigint", f"1, {ALL_SHARDS}", 200),
-    "put_back": (
+    "release_and_hold": (
         "int, bigint, bigint[], bigint[], int[], float8[], bool[], bytea[]",
         "1, 9, array[2, 4], array[0, 0], array[2, 1], array[9, 0], array[false, false], array[null, null]::bytea[]",
         300,
     ),
     "move_turn": ("int, int", f"1, {FIRST_TURN + 5}", 200),
     "restart_turns": ("int", "1", 200),
-    "seen": ("int[], text[]", "'{1}', '{a}'", 200),
+    "record_seen": ("int[], text[]", "'{1}', '{a}'", 200),
     "shards_of": ("bigint[]", SOME, 1000),
     "leave": ("int[], bigint[]", "array[1], array[9]", 200),
-    "attempts": ("bigint[], bigint[], int[]", "array[5, 6], array[0, 0], array[2, 2]", 200),
+    "store_attempts": ("bigint[], bigint[], int[]", "array[5, 6], array[0, 0], array[2, 2]", 200),
     "dead consumers": ("text", "'q'", 200),
     "dead end": ("", "", 200),
     "dead turn": ("text", "'q'", 200),
@@ -254,7 +254,7 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "entries": ("int, bigint, bigint, int", "1, 1, 300000, 200", 200),
     "end_of_run": ("int, bigint, bigint, text[]", "1, 1, 300000, array['k']", 200),
     "claim_ids": ("int, bigint[], bigint, float8, int, float8", f"1, {SOME}, 42, 30, 1000000, 'infinity'", MANY),
-    "no_neighbour": ("int", "1", CALL),
+    "unlock_neighbours": ("int", "1", CALL),
     "subscribe": ("text, text, text", "'q', 'a', 'q.dead'", CALL),
     "poll": (
         "int[], bigint[], bool[], float8, bigint[]",
@@ -269,8 +269,8 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "cancel": ("text, text, text", "'q', null, 'key'", CALL),
     "reschedule": ("text, text, text, float8", "'q', null, 'key', 5", CALL),
     "sweep_unique": ("text, text", "'', ''", CALL),
-    "lock_withdraw": ("int, bigint", "1, 42", 1000),
-    "lock_note": ("int, bigint, text, bigint[], bigint, bigint, bigint", f"1, 99, '5', {SOME}, -9, -8, -7", 200),
+    "lock_delete_entry": ("int, bigint", "1, 42", 1000),
+    "lock_write_entry": ("int, bigint, text, bigint[], bigint, bigint, bigint", f"1, 99, '5', {SOME}, -9, -8, -7", 200),
     "lock_fold": ("int, bigint[], bigint[], bigint[]", "1, array[7], array[8], array[9]", 8000),
 }
 

@@ -51,11 +51,11 @@ class Replica:
         self.exit = AsyncExitStack()
         await self.exit.enter_async_context(self.app.running())
         self.connection, self.sources = self.app.connection(), [pump.source for pump in helpers.pumps_of(self.app)]
-        self.candidate, self.listener = self.connection._waking.candidate, self.connection._waking.listener
+        self.candidate, self.listener = self.connection._wakeups.candidate, self.connection._wakeups.listener
         for source in self.sources:
             source._claim = partial(self._claim, source._claim)
-        self.connection._waking.wakes.on_notification = partial(
-            self._heard, self.connection._waking.wakes.on_notification
+        self.connection._wakeups.wakes.on_notification = partial(
+            self._heard, self.connection._wakeups.wakes.on_notification
         )
 
     async def _claim(self, claim, *limits):
@@ -72,7 +72,7 @@ class Replica:
 
     @property
     def rests(self):
-        return all(s._timing.is_idle and s._signal._waiters and not s._timing.wants_claim for s in self.sources)
+        return all(s._timing.is_idle and s._wakeup._waiters and not s._timing.wants_claim for s in self.sources)
 
 
 class Service:
@@ -117,9 +117,9 @@ async def service(database, monkeypatch):
     monkeypatch.setattr("streamfw_postgres.wakeups.shared_wake_registry", lambda *_: WakeRegistry())
     monkeypatch.setattr("streamfw_postgres.consume.queue_scanner._SLOW_TICK_SECONDS", 60)
     monkeypatch.setattr("streamfw_postgres.wakeups.LISTENER_CHECK_INTERVAL", 0.2)  # between two looks at the election
-    monkeypatch.setattr(CANDIDATE + "JOINS_AFTER", 0.1)
-    monkeypatch.setattr(CANDIDATE + "CALM", 3600)
-    monkeypatch.setattr(CANDIDATE + "COMPUTING", 3600)  # all replicas share the process of the test
+    monkeypatch.setattr(CANDIDATE + "JOIN_DELAY_SECONDS", 0.1)
+    monkeypatch.setattr(CANDIDATE + "COOLDOWN_SECONDS", 3600)
+    monkeypatch.setattr(CANDIDATE + "MAX_COMPUTING_SECONDS", 3600)  # all replicas share the process of the test
     monkeypatch.setattr(election, "LEADER_TERM", 3600)
     monkeypatch.setattr(election, "STEADY_NOTIFICATIONS", 1)
     monkeypatch.setattr(election, "_REDUCED_LISTENING_SECONDS", 3600)
@@ -132,8 +132,8 @@ async def service(database, monkeypatch):
 @pytest.fixture
 def patient(monkeypatch):
     """A slow machine does not count as a busy replica."""
-    monkeypatch.setattr(CANDIDATE + "_SERVER_SAMPLES", 10**9)
-    monkeypatch.setattr(CANDIDATE + "_SAMPLES", 10**9)
+    monkeypatch.setattr(CANDIDATE + "_SLOW_SERVER_SAMPLES", 10**9)
+    monkeypatch.setattr(CANDIDATE + "_OVERLOAD_SAMPLES", 10**9)
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
@@ -153,7 +153,7 @@ async def test_the_turn_goes_round(service, patient, monkeypatch):
     await service.until_deaf(replicas[1:])
     monkeypatch.setattr(election, "LEADER_TERM", 0.2)
     leader = replicas[0].listener._election
-    leader._term_ends_at = leader._look_at = time.monotonic()
+    leader._term_ends_at = leader._next_check_at = time.monotonic()
     replicas[0].candidate.changed.set()
     while not all(1 in one.seen for one in replicas):
         await service.send(1)
@@ -181,7 +181,9 @@ async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(servi
         first.go_on.set()
 
     failing = asyncio.create_task(fail_after_the_takeover())
-    monkeypatch.setattr(CANDIDATE + "_SAMPLES", 3)  # with `patient` alone, a replica keeps its place while it drains
+    monkeypatch.setattr(
+        CANDIDATE + "_OVERLOAD_SAMPLES", 3
+    )  # with `patient` alone, a replica keeps its place while it drains
     await first.exit.aclose()
     assert first.go_on.is_set(), "the drain has timed out, so no retry was stored"
     await failing
@@ -193,7 +195,7 @@ async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(servi
     for fails in (True, *[False] * 4) * 3:  # one in five is not yet many
         first.fails = fails
         await service.send(0)
-        await eventually(lambda: not first.sources[0].out.rows and first.candidate._timer is None)
+        await eventually(lambda: not first.sources[0].in_flight.rows and first.candidate._timer is None)
     assert (first.place, second.seen) == ("leader", [])
     first.fails = True
     for _ in range(3):
@@ -209,7 +211,7 @@ async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(servi
 async def test_handlers_that_compute_leave_no_leader(service, patient, monkeypatch):
     replicas = await service.start(3, "q", q={"workers": 8})
     await service.until_deaf(replicas[1:])
-    monkeypatch.setattr(CANDIDATE + "COMPUTING", 0.1)
+    monkeypatch.setattr(CANDIDATE + "MAX_COMPUTING_SECONDS", 0.1)
     for _ in range(60):
         await service.send(COMPUTES)
         # Between two leaders, a fit replica does not stand by either.
@@ -226,7 +228,7 @@ async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscri
     before = only.connection.sessions.statements
     for number in range(5):
         await service.send(number)
-        await eventually(lambda: only.rests and not only.sources[0].out.rows)
+        await eventually(lambda: only.rests and not only.sources[0].in_flight.rows)
     assert only.connection.sessions.statements - before == 10
 
 
@@ -288,7 +290,7 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
 
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
-    for role in (first.sources[0]._claims, first.connection._sources.batchers.unordered.connection):
+    for role in (first.sources[0]._claim_connection, first.connection._sources.batchers.unordered.connection):
         await role._lock.acquire()
         service.stack.callback(role._lock.release)
     await service.send(1)
@@ -347,11 +349,11 @@ async def shared_readers(service, monkeypatch, stands_by):
 
 async def test_one_shared_reader_answers_steady_traffic_and_calls_the_others_when_it_is_busy(service, monkeypatch):
     first, second = await shared_readers(service, monkeypatch, stands_by=60)
-    looked = second.reader.scanner._looked
+    looked = second.reader.scanner._polled_at
     for number in (1, 2, 3, SLOW):
         await eventually(lambda: first.reader.replica.receivers)
         await service.send(number)
-    assert (first.as_seen, second.reader.scanner._looked) == ([0, 1, 2, 3, SLOW], looked)
+    assert (first.seen, second.reader.scanner._polled_at) == ([0, 1, 2, 3, SLOW], looked)
     await eventually(lambda: not first.reader.replica.receivers)
     await service.send(4)
     assert second.seen == [4]
@@ -396,7 +398,7 @@ async def test_a_replica_that_has_not_heard_of_a_pause_claims_nothing(service, f
     (only,) = await service.start(1, Queue("q", form=form))
     await service.sql.execute("update streamfw.consumer set paused_at = now()")  # as silent as to one that stands by
     await only.app.publish("q", 1)
-    await eventually(lambda: only.seen or (only.rests and not only.sources[0].out.rows))
+    await eventually(lambda: only.seen or (only.rests and not only.sources[0].in_flight.rows))
     assert not only.seen
     await only.connection.resume("q")
     await eventually(lambda: only.seen == [1])
@@ -417,7 +419,7 @@ async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, 
         claims = first.claims
         source.wake()
         await eventually(lambda: first.claims > claims)
-        monkeypatch.setattr(CANDIDATE + "_SERVER_SAMPLES", 21)
+        monkeypatch.setattr(CANDIDATE + "_SLOW_SERVER_SAMPLES", 21)
         source.wake()
         strained = [
             first.candidate._sample(time.monotonic(), 1, 0) or first.candidate.eligible_at > 0 for _ in range(30)

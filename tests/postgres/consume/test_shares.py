@@ -33,21 +33,22 @@ class Member:
         self.delay = 0
         self.exchanges = []
         self.events = []
-        self.leave = AsyncMock()
+        self.remove_member = AsyncMock()
         self.give_back = AsyncMock()
         self.out = OpenRows()
         self.out.add([SimpleNamespace(id=row) for row in rows])
         role = session(fetch=lambda _, ids: [(row, row) for row in ids])
-        calls = {name: lambda name=name: self.events.append(name) for name in ("gained", "lost", "tell")}
+        events = {"on_gained": "gained", "on_lost": "lost", "notify_members": "tell"}
+        calls = {name: lambda event=event: self.events.append(event) for name, event in events.items()}
         self.shards = ShardMembership(
             role, self, Mock(), self.out, 1, TERM, POLL, keyed, 0, permits, release_rows=self.give_back, **calls
         )
         self.shards.start(Supervisor())
 
-    def next(self, at, period):
+    def next_aligned_time(self, at, period):
         return at + period
 
-    async def share(self, _limit, _consumer, _token, _term, kept, _total, used):
+    async def renew_member(self, _limit, _consumer, _token, _term, kept, _total, used):
         self.exchanges.append(now())
         self.kept = kept
         self.used = used
@@ -137,14 +138,14 @@ async def test_leaving_shards_stay_if_the_other_members_have_gone():
 async def test_a_member_that_was_removed_starts_over_with_another_token():
     member = await joined(rows=range(4))
     former = member.shards.token
-    member.leave.side_effect = [BrokerUnavailable("away"), None]
+    member.remove_member.side_effect = [BrokerUnavailable("away"), None]
     await member.after(fair=2)
     assert await member.after(fair=None) == ["lost"]
     assert not member.shards.may_claim
     assert await member.after(fair=4, free=0b0111) == ["gained", "tell"]
     assert member.shards.claimable == 0b0111
     assert member.shards.token != former
-    assert member.leave.mock_calls == [call(1, former, TERM / 4)] * 2
+    assert member.remove_member.mock_calls == [call(1, former, TERM / 4)] * 2
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
@@ -193,7 +194,7 @@ async def test_a_member_that_stays_away_leaves_after_its_rows_and_its_claim(ends
         member.out.remove([1] * ends)
         assert await member.after() == []
     assert await member.after() == ["tell"] * ends
-    assert member.leave.await_count == ends
+    assert member.remove_member.await_count == ends
     assert await member.after(3) == []
     assert not member.shards.may_claim
     assert await member.after(1) == ["gained", *["tell"] * ends]
@@ -205,11 +206,11 @@ async def test_a_closed_member_tries_to_leave_until_that_has_worked():
     member = await joined()
     token = member.shards.token
     await member.shards.close()
-    member.leave.side_effect = [BrokerUnavailable("away"), None]
+    member.remove_member.side_effect = [BrokerUnavailable("away"), None]
     for events in (["tell"], []):
         member.shards.leave_later(Supervisor())
         assert await member.after(2 * RENEWAL) == events
-    assert member.leave.mock_calls == [call(1, token, TERM / 4)] * 2
+    assert member.remove_member.mock_calls == [call(1, token, TERM / 4)] * 2
 
 
 @in_virtual_time

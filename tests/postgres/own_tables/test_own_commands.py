@@ -72,7 +72,7 @@ async def test_a_subscriber_runs_on_a_new_table_without_a_warning(database, db, 
     async with running(database, handle, poll=60) as app:
         await app.publish("mail", 1, key="a", headers={"a": "b"})
         await eventually(lambda: db.fetchval("select not exists (table mail)"))
-        await app.connection()._waking.listener.listening.wait()
+        await app.connection()._wakeups.listener.listening.wait()
         await db.execute("insert into mail (payload) values ('2')")
         await eventually(lambda: seen == [1, 2])
     assert [one.message for one in caplog.records if one.levelno >= logging.WARNING] == []

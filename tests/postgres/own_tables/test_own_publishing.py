@@ -45,7 +45,7 @@ async def test_a_commit_wakes_another_process(database, db, form):
         running(database, handle, poll=60),
         App(broker=PostgresBroker(other, routes={"mail.*": JOBS})).running() as publisher,
     ):
-        publisher.connection()._waking.wakes = type(publisher.connection()._waking.wakes)()  # as in another process
+        publisher.connection()._wakeups.wakes = type(publisher.connection()._wakeups.wakes)()  # as in another process
         await publisher.publish("mail.eu", NewJob(3))
         await finished(db, 1)
 
@@ -129,7 +129,7 @@ async def test_using_needs_no_running_app_and_its_commit_wakes(database, db, dri
 
     producer = App(broker=broker_of(database, routes={ODD.name: ODD}))
     async with running(database, handle, poll=60) as app:
-        await app.connection()._waking.listener.listening.wait()
+        await app.connection()._wakeups.listener.listening.wait()
         with pytest.raises(KeyError):  # noqa: PT012
             async with transaction_of(driver, database) as connection:
                 await producer.publish(ODD.name, 1, using=connection)

@@ -69,7 +69,7 @@ async def test_a_row_that_becomes_due_just_after_a_claim_does_not_wait_for_the_p
     next_due, looks = OwnRows.next_due, []
 
     async def after_the_claim(rows, *arguments):
-        await rows._reading.fetch("update job set run_at = now() where run_at > now()")
+        await rows._claim_connection.fetch("update job set run_at = now() where run_at > now()")
         looks.append(await next_due(rows, *arguments))
         return looks[-1]
 

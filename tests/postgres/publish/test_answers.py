@@ -72,7 +72,7 @@ class Server:
         self.groups = []
         self.woken = []
         self.error = None
-        registering = Mock(another=lambda: Mock(fetch=lambda _, name: self.register(name)))
+        registering = Mock(new_sibling=lambda: Mock(fetch=lambda _, name: self.register(name)))
         self.publisher = PostgresPublisher(
             self, registering, SQL, MAX_BODY, lambda *told: self.woken.append(told), Supervisor()
         )
@@ -139,14 +139,14 @@ async def test_random_concurrent_calls(in_transaction, monkeypatch):
             assert {name for name, is_delayed in woken if is_delayed} == {one.name for one in stored if one.delay}
 
 
-@pytest.mark.parametrize("limit", ["_MOST", "_MOST_BYTES"])
+@pytest.mark.parametrize("limit", ["_MAX_BATCH_MESSAGES", "_MAX_BATCH_BYTES"])
 @in_virtual_time
 async def test_a_statement_has_a_limited_size(limit, monkeypatch):
     monkeypatch.setattr(f"streamfw_postgres.publish.publisher.{limit}", 3)
     server = Server()
     await asyncio.gather(server.publish([message()] * 7), *(server.publish([message()]) for _ in range(3)))
     await server.publish([message(body=b"large")] * 2)
-    assert server.groups == [3, 3, 3, 1, *([2] if limit == "_MOST" else [1, 1])]
+    assert server.groups == [3, 3, 3, 1, *([2] if limit == "_MAX_BATCH_MESSAGES" else [1, 1])]
 
 
 @in_virtual_time

@@ -120,8 +120,12 @@ async def test_a_listener_checks_the_clock_and_begins_again_after_a_gap(end, mon
         (2, "own", "n=q"),
     ]:
         hear[channel](connection, pid, channel, payload)
-        election.heard.assert_called_with(channel, payload, pid)
-    assert told.mock_calls == [call.wakes.all(), call.burst(), call.wakes.heard("n=q", told.candidate.standby_sources)]
+        election.on_notification.assert_called_with(channel, payload, pid)
+    assert told.mock_calls == [
+        call.wakes.wake_all(),
+        call.burst(),
+        call.wakes.on_notification("n=q", told.candidate.standby_sources),
+    ]
 
     await asyncio.sleep(3.5 * LISTENER_CHECK_INTERVAL)
     told.turned_back.assert_awaited_once_with(about(100))

@@ -28,7 +28,7 @@ def record(number, attempt=1, recovered=0, body=b"x"):
 
 
 def borrowed(connection):
-    return Mock(run=lambda work: work(connection), statements=0, settings="", close=AsyncMock())
+    return Mock(run=lambda work: work(connection), statements=0, settings_sql="", close=AsyncMock())
 
 
 class Process:
@@ -36,7 +36,9 @@ class Process:
 
     def __init__(self, isolation="read_committed", **options):
         self.beside = session(value=lambda *_: [], row=lambda *_: (0, []), count=None, fetch=lambda *_: [], close=None)
-        self.host = Mock(statements=SQL, shared=lambda _: self.beside, sessions=Mock(timeout=30, lent=0), closed=False)
+        self.host = Mock(
+            statements=SQL, shared=lambda _: self.beside, sessions=Mock(timeout=30, lent_count=0), closed=False
+        )
         self.host.settings = Mock(schema="streamfw", poll=1, max_body=1000, pool_size=2)
         self.host.pool.isolation = isolation
         self.host.poller.next_at = 0
@@ -155,7 +157,7 @@ async def test_closing_stores_which_handlers_were_interrupted():
     running.interrupted = True
     await process.source.close()
     process.beside.count.assert_awaited_once_with(LOCKS.mark_interrupted, [2])
-    process.host.available.assert_called_once_with("q")
+    process.host.notify_available.assert_called_once_with("q")
     process.role.close.assert_awaited_once()
 
 
@@ -175,7 +177,7 @@ async def test_the_end_of_a_lost_claim_keeps_no_session_and_disturbs_no_later_cl
 async def test_the_journal_remembers_a_cut_claim_until_all_its_rows_are_counted():
     role = session(row=[(1, [2]), (1, []), (0, [])])
     journal = AttemptJournal(role, LOCKS, 9)
-    vars(journal).update(cut={1, 2}, void={3}, unbegun={4})
+    vars(journal).update(cut_tokens={1, 2}, void_tokens={3}, unstarted_ids={4})
     for _ in range(3):
         await journal.fold()
     assert values_of(role.row) == [(9, [1, 2], [3], [4]), (9, [2], [], [4]), (9, [], [], [])]
@@ -190,13 +192,13 @@ async def test_a_broken_transaction_of_a_handler_frees_its_row(answers, error, h
     run_script = AsyncMock(side_effect=answers)
     for module in ("store", "rowlock"):
         monkeypatch.setattr(f"streamfw_postgres.{module}.transaction.run_script", run_script)
-    source = Mock(transaction_publisher=AsyncMock, leases_first=False)
+    source = Mock(transaction_publisher=AsyncMock, leases_before_handling=False)
     holder = MagicMock(drop=AsyncMock(), connection=Mock(_con=None, is_closed=lambda: False))
     claim = Mock(lost=False)
     with pytest.raises(error):
         async with MessageTransaction(source, Mock(), claim, holder) as unit:
             await unit.finish(ACK)
-    source.held.lose.assert_called_once_with(claim)
+    source.open_claims.lose.assert_called_once_with(claim)
     holder.drop.assert_awaited_once()
-    assert source.held.mark_void.called is not has_begun
+    assert source.open_claims.mark_void.called is not has_begun
     assert holder.connection.terminate.called is has_begun

@@ -58,7 +58,9 @@ async def test_sweeps_read_all_pages_and_end_only_with_their_connection(caplog):
 @pytest.mark.parametrize(("moved", "woken"), [(None, []), ([("1", None)], ["q"])])
 async def test_rescheduling_wakes_the_subscribers_after_its_commit(moved, woken):
     connection = session(fetchval=[moved, 1])
-    access = Mock(settings=SETTINGS, require=AsyncMock(), patient=Mock(atomically=lambda work: work(connection)))
+    access = Mock(
+        settings=SETTINGS, require_tables=AsyncMock(), admin_connection=Mock(atomically=lambda work: work(connection))
+    )
     names = []
     assert await PostgresUniqueMessages(access, names.append).reschedule("q", 0, unique_key="u") is bool(moved)
     assert names == woken

@@ -600,7 +600,7 @@ async def test_a_suspended_subscriber_ends_if_its_slot_is_gone_after_the_outage(
             await begun.wait()
             await proxy.refuse()
             proxy.cut()
-            await eventually(lambda: pumps_of(app)[0].source.feeds[0].is_held)
+            await eventually(lambda: pumps_of(app)[0].source.feeds[0].is_pausing)
             suspended.set()
             await eventually(lambda: sql.fetch(f"{drop} and not active"))
             await proxy.listen()

@@ -72,7 +72,7 @@ async def test_advice_for_a_publication_that_lacks_a_table_and_generated_columns
 
 
 async def test_the_server_has_the_last_word(server, sql, monkeypatch):
-    for rule in ("write_fault", "gap"):
+    for rule in ("write_fault", "identity_fault"):
         monkeypatch.setattr(publications, rule, lambda *_: None)
     await sql.execute(PARTED.format(""))
     await Follower(server, "t").refused("public.a was not published, because its writes would fail")

@@ -26,7 +26,7 @@ def resumed(last, start):
     [(LAST, 200, LAST), (LAST, 201, None), (LONE_MESSAGE, 199, LONE_MESSAGE), (LONE_MESSAGE, 200, None)],
 )
 def test_a_transaction_is_awaited_only_if_the_server_sends_it_again(last, start, awaited):
-    assert resumed(last, start).awaited == awaited
+    assert resumed(last, start).awaited_transaction == awaited
 
 
 @pytest.mark.parametrize("other", [Transaction(200, 6.0, 7), Transaction(200, 5.0, 8), Transaction(201, 5.0, 7)])

@@ -41,7 +41,7 @@ async def test_a_cancelled_call_leaves_no_lock_behind(shares, call, when, locks_
     assert await ours.own(0)
     if call == "disown":
         assert await ours.own(1)
-    ours.role.when = when
+    ours.connection.when = when
     with pytest.raises(asyncio.CancelledError):
         await getattr(ours, call)(1)
     if locks_again:

@@ -220,7 +220,7 @@ async def test_a_suspended_shard_begins_nothing_when_another_one_goes_on(server,
         second.suspend()
         getattr(first, step)()
         await sql.execute("insert into orders select n, 'tea' from generate_series(1, 20) n")
-        await eventually(lambda: begun or first.open or second.open)
+        await eventually(lambda: begun or first.in_flight or second.in_flight)
         await asyncio.sleep(0.1)
         assert not begun
         second.resume()

@@ -66,14 +66,16 @@ async def test_a_shard_that_cannot_reconnect_holds_back_no_other(server, sql, mo
         source = pumps_of(app)[0].source
         well, ill = source.readers
         await sql.execute(INSERT)
-        await eventually(lambda: well.changes.positions.unsettled_count + ill.changes.positions.unsettled_count == 10)
-        of_well = well.changes.positions.unsettled_count
+        await eventually(
+            lambda: well.distribution.positions.unsettled_count + ill.distribution.positions.unsettled_count == 10
+        )
+        of_well = well.distribution.positions.unsettled_count
         with monkeypatch.context() as outage:
             outage.setattr(ill._streams, "_replicate", refuse)
             source.feeds[1].suspend()  # as during an outage of the whole server
             await sql.execute("select pg_terminate_backend($1)", ill._streams.last_pid)
             gate.set()
-            await eventually(lambda: not well.changes.positions.unsettled_count)
+            await eventually(lambda: not well.distribution.positions.unsettled_count)
             assert len(finished) == of_well
         await caught_up(sql)
     assert sorted(finished) == [*range(1, 11)]

@@ -54,7 +54,7 @@ async def test_prefetched_changes_count_against_max_bytes(server, sql, monkeypat
         await sql.execute("insert into orders select g, repeat('x', 30000) from generate_series(1, 40) g")
         await eventually(lambda: sum(len(rows) for _, rows, *_ in puts) == 40, 60)
         await sql.execute("select")
-        fetched = len(puts[0][0].open)
+        fetched = len(puts[0][0].in_flight)
         go.set()
         await caught_up(sql)
     assert fetched <= 3
@@ -130,7 +130,7 @@ async def test_old_descriptions_of_a_table_are_forgotten(server, sql, monkeypatc
         await sql.execute(f"{ORDER}; truncate orders;" * 30)
         await caught_up(sql)
         await caught_up(sql)
-        assert len(calls[0][0].feeds) <= 1
+        assert len(calls[0][0].feeds_by_relation) <= 1
     assert len(follower.seen) == 60
 
 

@@ -59,8 +59,8 @@ async def test_a_letter_that_cannot_be_read_stops_nobody(
             if part == "header table" and message_id == "bad-id":
                 properties = Properties(raw_headers={message_id: 1})
             writer.publish("", dead, properties, b"%d" % place, receipts, place)
-        frames = b"".join(r.connection._out)  # type: ignore[attr-defined]
-        r.connection._out[:] = [frames.replace(b"bad-id", b"b\xff\xff-id")]  # type: ignore[attr-defined]
+        frames = b"".join(r.connection._write_buffer)  # type: ignore[attr-defined]
+        r.connection._write_buffer[:] = [frames.replace(b"bad-id", b"b\xff\xff-id")]  # type: ignore[attr-defined]
         assert await receipts.wait() == [None] * 3
     await other.left(dead, 3)
     letters = await connection.dead_letters(dead)

@@ -156,8 +156,8 @@ async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit, transport: Trans
         for place, message_id in enumerate(("good", "bad-id", "good too")):
             properties = Properties(message_id=message_id, raw_headers={"a": 1})
             channel.publish("", "q", properties, b"body", receipts, place)
-        [frames] = [b"".join(writer.connection._out)]  # type: ignore[attr-defined]
-        writer.connection._out[:] = [frames.replace(b"bad-id", b"b\xff\xff-id")]  # type: ignore[attr-defined]
+        [frames] = [b"".join(writer.connection._write_buffer)]  # type: ignore[attr-defined]
+        writer.connection._write_buffer[:] = [frames.replace(b"bad-id", b"b\xff\xff-id")]  # type: ignore[attr-defined]
         assert await receipts.wait() == [None] * 3
         tap = await r.consumer()
         good, bad, after = await tap.until(3)

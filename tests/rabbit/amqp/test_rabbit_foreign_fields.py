@@ -65,7 +65,7 @@ async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit,
         for place, (what, properties) in enumerate(sent.items()):
             properties.message_id = what
             writer.publish("orders", "", properties, b"x", receipts, place)
-        r.connection._out[:] = [b"".join(r.connection._out).replace(b"bad-id", b"ba\xff-id")]
+        r.connection._write_buffer[:] = [b"".join(r.connection._write_buffer).replace(b"bad-id", b"ba\xff-id")]
         assert not any(await receipts.wait())
         await eventually(lambda: len(seen) == 2 * len(sent))
     async with app.broker().connect() as connection:

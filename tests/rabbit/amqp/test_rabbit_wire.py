@@ -68,18 +68,18 @@ class Recorder:
         self.events: list[Event] = []
         self.on_cancelled = self.was_cancelled
 
-    def was_delivered(self, delivery: LibraryDelivery) -> None:
+    def add_delivery(self, delivery: LibraryDelivery) -> None:
         self.events.append(seen(delivery))
 
-    def was_confirmed(self, tag: int, multiple: bool, ok: bool) -> None:
+    def add_confirm(self, tag: int, multiple: bool, ok: bool) -> None:
         self.events.append(("confirm", tag, multiple, ok))
 
-    def _was_returned(self, returned: Returned, sequence: int | None) -> None:
+    def _on_return(self, returned: Returned, sequence: int | None) -> None:
         self.events.append(("return", returned, sequence))
 
     def was_cancelled(self, consumer_tag: str) -> None: ...
 
-    def _ended(self, closed: CloseReason) -> None: ...
+    def _mark_closed(self, closed: CloseReason) -> None: ...
 
 
 async def frames_of(stream: bytes) -> list[tuple[int, Any]]:

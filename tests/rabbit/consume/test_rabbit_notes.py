@@ -264,8 +264,8 @@ async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkey
         await busy.publish_many(name, range(200))
         await eventually(lambda: len(returns) == 200)
         source = pumps_of(busy)[0].source
-        ask = source._congestion.queue_counts
-        monkeypatch.setattr(source._congestion, "queue_counts", lambda: asked.append(None) or ask())
+        ask = source._prefetch_tuner.queue_counts
+        monkeypatch.setattr(source._prefetch_tuner, "queue_counts", lambda: asked.append(None) or ask())
         await busy.publish_many(name, range(200, 206))
         await eventually(lambda: len(asked) >= 2)
         assert source.gauges()["open"] == 6
@@ -314,7 +314,7 @@ async def test_a_consumer_that_went_on_for_one_free_worker_also_serves_the_next_
         for number in range(8):
             await app.publish(name, number)
         await eventually(lambda: len(gates) == 4)
-        consumer = pumps_of(app)[0].source._held.consumer
+        consumer = pumps_of(app)[0].source._unsettled.consumer
         consumer.shrink(lambda: asyncio.sleep(0))
         await eventually(lambda: consumer.is_paused)
         gates[0].set()

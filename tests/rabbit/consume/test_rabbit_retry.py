@@ -433,7 +433,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
 
     @subscriber(RabbitQueue(name, prefetch=5))
     async def slow(message: Message) -> None:
-        await eventually(lambda: pumps_of(app)[0].source._stopped, 120)
+        await eventually(lambda: pumps_of(app)[0].source._is_stopped, 120)
 
     def waiting() -> list[Delivery]:
         return [*pump.worker_pool.ready, *(case.delivery for case in source._recovery.queue)]
@@ -447,7 +447,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
             if not seen:
                 await app.publish_many(name, range(left))
             source, pump = pumps_of(app)[0].source, pumps_of(app)[0]
-            source._worn = 2
+            source._republish_threshold = 2
             await eventually(partial(has, left))
             seen.append(_returns(waiting()))
             counts_returns = version_of(app.connection()) < (4, 3)

@@ -11,9 +11,9 @@ from tests.helpers import PATIENCE
 
 PROGRAM = """
 from streamfw import App
-from streamfw.app.stuck_tasks import StuckWatch
+from streamfw.app.stuck_tasks import StuckTaskMonitor
 
-StuckWatch(App().build(), supervised=True)._end_at_last()
+StuckTaskMonitor(App().build(), supervised=True)._force_exit()
 """
 
 

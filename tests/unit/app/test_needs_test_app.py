@@ -13,7 +13,7 @@ from streamfw_postgres import Pool, Transaction
 
 @pytest.fixture(autouse=True)
 def on_a_stand_in(monkeypatch):
-    sandbox = Mock(stand_ins=lambda app: {"default": FakeBroker("default", None, None, None)})
+    sandbox = Mock(fake_brokers=lambda app: {"default": FakeBroker("default", None, None, None)})
     monkeypatch.setattr("streamfw.app.application.current_sandbox", lambda: sandbox)
 
 

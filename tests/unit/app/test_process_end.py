@@ -13,7 +13,7 @@ SERVICE = """
 import concurrent.futures, hashlib, logging, multiprocessing, os, re, signal, threading, time
 import streamfw.app.exit_deadline
 logging.basicConfig(stream=sys.stdout, level=logging.INFO)
-streamfw.app.exit_deadline.STALL = 0.5
+streamfw.app.exit_deadline.STALL_GRACE_SECONDS = 0.5
 
 def hang():
     say("begun")
@@ -61,7 +61,7 @@ async def test_the_process_ends_and_says_what_kept_it(tmp_path: Path, name: str)
 async def test_a_lifespan_that_never_closes(tmp_path: Path) -> None:
     source = """
     import streamfw.app.exit_deadline
-    streamfw.app.exit_deadline.GRACE = 0.5
+    streamfw.app.exit_deadline.CLOSE_GRACE_SECONDS = 0.5
     async def lifespan():
         asyncio.get_running_loop().call_later(0.1, say, "running")
         yield

@@ -29,11 +29,11 @@ def test_a_row_in_a_lane_is_given_up_a_twentieth_of_the_term_before_its_end(left
 
 
 async def test_a_settlement_without_an_answer_does_not_stop_the_renewals_of_other_rows():
-    """The server has removed the settled row, and `ours` waits for the settlement, whose connection is silent."""
+    """The server has removed the settled row, and `find_owned` waits for the settlement, whose connection is silent."""
     running, settled = (Mock(id=number, lost=False, claim=Claim(1, time.monotonic())) for number in (1, 2))
     rows = OpenRows()
     rows.add([running, settled])
-    table = Mock(renew=AsyncMock(return_value={running.id}), ours=lambda _: asyncio.Event().wait())
+    table = Mock(renew=AsyncMock(return_value={running.id}), find_owned=lambda _: asyncio.Event().wait())
     renewer = Renewer(table, rows, 0.1, on_lost=Mock(), check_leases=Mock())
     renewer.start(Supervisor())
     try:

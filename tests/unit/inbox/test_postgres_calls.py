@@ -15,7 +15,7 @@ from streamfw_postgres.store.transaction import PostgresUnit
 
 @pytest.fixture
 def access():
-    return Mock(settings=Mock(schema="streamfw"), require=AsyncMock(), renewing=Mock(timeout=1))
+    return Mock(settings=Mock(schema="streamfw"), require_tables=AsyncMock(), renewal_pool=Mock(timeout=1))
 
 
 @pytest.mark.parametrize(

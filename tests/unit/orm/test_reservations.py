@@ -48,7 +48,7 @@ async def test_a_holder_is_passed_after_a_wait(facts, waits):
 @pytest.mark.virtual_time
 async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
     async def session(around):
-        reservation = await greenlet_spawn(around.take, False)
+        reservation = await greenlet_spawn(around.reserve_nested, False)
         reservation.is_exclusive = True
         await asyncio.sleep(7.3)
         reservation.end()

@@ -85,7 +85,7 @@ async def test_middleware_behind_a_tracker_sees_its_messages():
 async def test_health_recovers_if_a_failed_batch_never_comes_back(monkeypatch):
     monkeypatch.setattr("streamfw.outbox.relay.POLL_SECONDS", 0.01)
     relay = Relay(Outbox("db", backoff=Backoff(first=0.01, max=0.01)), MemoryBroker(), "default", None, AsyncMock())
-    relay._router = AsyncMock(stranded=None, **{"sort.side_effect": BrokerUnavailable("away")})
+    relay._router = AsyncMock(stranded_report=None, **{"route.side_effect": BrokerUnavailable("away")})
     await relay._relay_batch([None], is_common=True)
     assert "away" in relay.health().detail
     running = asyncio.create_task(relay.run())

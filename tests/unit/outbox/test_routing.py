@@ -124,7 +124,7 @@ async def test_rows_in_the_queues_of_another_address(me, others, of, expected, c
     assert ids(store.waiting(sharing.queue)) == ("ak1 ak2" if expected == "adopted" else "")
     assert sharing.stray_origins == ([of] if expected in ("logged", "unhealthy") else [])
     assert ("no running app sends them" in caplog.text) == bool(sharing.stray_origins)
-    assert sharing.stranded_report == (of.advice("Outbox") if expected == "unhealthy" else None)
+    assert sharing.stranded_report == (of.describe_stranded("Outbox") if expected == "unhealthy" else None)
     store.rows.clear()
     await sharing.adopt()
     assert (sharing.stray_origins, sharing.stranded_report) == ([], None)

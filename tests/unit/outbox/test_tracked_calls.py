@@ -148,7 +148,7 @@ async def test_a_sender_that_is_cut_off_keeps_its_order_and_leaves_due_messages_
         assert not await process.component.due_messages()
 
 
-@pytest.mark.parametrize("limit", ["_MOST", "_MOST_BYTES"])
+@pytest.mark.parametrize("limit", ["_MAX_UNSENT_MESSAGES", "_MAX_UNSENT_BYTES"])
 @in_virtual_time
 async def test_messages_beyond_the_limit_of_memory_wait_until_they_are_due(limit, monkeypatch):
     monkeypatch.setattr(f"streamfw.outbox.tracked.{limit}", 2)

@@ -39,7 +39,7 @@ from streamfw.util.sync_bridge import run_in_loop
 from .aliases import TaskAlias
 from .api import RESULTS, TaskResult, base, signals
 from .calls import Call
-from .child_processes import ChildProcesses
+from .children import ChildProcesses
 from .registry import find_task
 from .results import removed_task, result_of
 from .values import BadResult, encode_result, positional_arguments

@@ -29,7 +29,7 @@ from streamfw.vocabulary.router import Router
 
 from .aliases import TaskAlias, validated_aliases
 from .api import exceptions
-from .child_processes import ChildProcesses
+from .children import ChildProcesses
 from .database import TaskJobs, broker_of_tasks, is_database_of_tasks
 from .references import import_task
 from .running import ON_ERROR, make_handler

@@ -18,7 +18,7 @@ from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED
 
 from .aliases import TaskAlias
-from .child_processes import ChildProcesses
+from .children import ChildProcesses
 from .database_advice import stranded_tasks_warning
 from .loading import load_project
 from .references import reference_mistakes

@@ -104,7 +104,7 @@ class Table:
         await self._suffer(self.after["claim"])
         return found
 
-    async def unseen(self, claim):
+    async def find_unseen(self, claim):
         await self._send("unseen")
         return [self._delivery(number, claim) for number, row in self.rows.items() if row.token == claim.token]
 

@@ -36,7 +36,7 @@ async def test_giants_and_proven_killers_end_without_a_handler(dead_letter, outc
     rows = [Stored(size=MAX_BODY + 1), Stored(recovered=ALONE, attempts=3), Stored(size=MAX_BODY), Stored()]
     source, table, pump = await opened(rows, attempts=3, dead_letter=dead_letter)
     assert [len(row.body) for row in await source.take(max_bytes=2 * MAX_BODY)] == [MAX_BODY, 1]
-    assert list(table.rows) == list(source.out.rows) == [3, 4]
+    assert list(table.rows) == list(source.in_flight.rows) == [3, 4]
     assert table.letters == ({1: "TooLarge", 2: "ProcessDied"} if dead_letter else {})
     assert pump.counted == [(outcome, 1)] * 2
     assert caplog.text.count("moved to 'q.dead'" if dead_letter else "discarded") == 2
@@ -75,7 +75,7 @@ async def test_a_row_that_is_lost_before_its_body_is_read_is_not_delivered():
     table.before["bodies"] = [0.1]
     fetching = await started(source.take(max_bytes=200_000))
     table.rows[1].token = ANOTHER
-    assert ids(await fetching) == list(source.out.rows) == [2]
+    assert ids(await fetching) == list(source.in_flight.rows) == [2]
 
 
 @pytest.mark.parametrize("then", ["claims", "waits", "closes"])
@@ -250,10 +250,10 @@ async def test_a_claim_that_is_under_way_overtakes_no_row_that_has_left(event):
     if event == "released":
         await source.end(rows, RELEASE)
     elif event == "put back":
-        source.put_back(list(map(Waiting, rows)))
+        source.requeue(list(map(Waiting, rows)))
     else:
         source.pump.queued = rows
-        source.lost(source.out.lose(rows))
+        source.drop_lost(source.in_flight.lose(rows))
     assert ids(await fetching) == [4, 5]
     assert ids(await source.take()) == [1, 2, 3]
     assert set(table.column("attempts").values()) == {1}
@@ -293,10 +293,10 @@ async def test_a_busy_source_leaves_new_rows_to_others_but_helps_with_a_backlog(
 async def test_a_source_tells_its_candidate_since_when_it_is_occupied(event):
     source, _, pump = await opened("-")
     (row,) = await source.take(1)
-    assert source.occupied() == -1
+    assert source.busy_since() == -1
     claimed_at = now()
     await source.take()
-    assert source.occupied() is None
+    assert source.busy_since() is None
     pump.has_idle_worker = event != "busy"
     if event == "retry":
         pump.retry(row, 5)
@@ -304,7 +304,7 @@ async def test_a_source_tells_its_candidate_since_when_it_is_occupied(event):
         await source.stop()
     elif event == "wake":
         source.wake()
-    assert source.occupied() == about(claimed_at)
+    assert source.busy_since() == about(claimed_at)
     assert source.has_capacity() is (event == "wake")
 
 
@@ -313,7 +313,7 @@ async def test_closing_gives_back_all_rows_but_those_of_a_transaction():
     source, table, pump = await opened("abc", ordered_by="key")
     rows = await source.take()
     pump.retry(rows[0], 5)
-    source.out.locked_ids.add(2)
+    source.in_flight.locked_ids.add(2)
     for _ in range(2):
         await source.close()
     assert table.leased() == [2]

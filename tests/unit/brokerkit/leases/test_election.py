@@ -15,7 +15,7 @@ from tests.virtual_time import about, block, in_virtual_time, now
 def member(name):
     subscription = Subscription(name)
     subscription.pump = Mock()
-    return Mock(subscription=subscription, occupied=lambda: None, keeps_failing=lambda: False)
+    return Mock(subscription=subscription, busy_since=lambda: None, keeps_failing=lambda: False)
 
 
 async def standing_by():
@@ -56,7 +56,7 @@ async def test_with_other_subscriptions_it_answers_until_it_joins_their_election
 @in_virtual_time
 async def test_a_strained_process_answers_beside_the_leader_until_it_is_calm(has_room, samples, claimed_at, gives_back):
     candidate, last = await standing_by()
-    last.configure_mock(occupied=lambda: claimed_at, has_room=lambda: has_room, has_messages=lambda: False)
+    last.configure_mock(busy_since=lambda: claimed_at, has_capacity=lambda: has_room, has_messages=lambda: False)
     began = now()
     await candidate.changed.wait()
     assert now() - began == about(samples * SAMPLE_SECONDS)
@@ -66,7 +66,7 @@ async def test_a_strained_process_answers_beside_the_leader_until_it_is_calm(has
     await asyncio.sleep(1)
     assert not candidate.changed.is_set()
     assert last.subscription.pump.give_back_unbegun.call_count == gives_back
-    last.occupied = lambda: None
+    last.busy_since = lambda: None
     for seconds, stands_by in ((COOLDOWN_SECONDS - 0.2, False), (0.2, True)):
         await asyncio.sleep(seconds)
         candidate.record_election(another_leads=True, has_others=True)
@@ -76,7 +76,7 @@ async def test_a_strained_process_answers_beside_the_leader_until_it_is_calm(has
 @in_virtual_time
 async def test_a_process_that_keeps_claiming_is_not_strained():
     candidate, last = await standing_by()
-    last.configure_mock(occupied=now, has_room=lambda: False)
+    last.configure_mock(busy_since=now, has_capacity=lambda: False)
     await asyncio.sleep(1)
     assert candidate.eligible_at < now()
 

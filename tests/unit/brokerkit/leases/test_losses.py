@@ -58,7 +58,7 @@ async def test_a_row_that_ends_during_a_renewal_is_not_lost(statement, by_transa
     rows = await source.take()
     await asyncio.sleep(TERM / 10 + 0.5)
     if by_transaction:
-        source.out.locked_ids.add(1)
+        source.in_flight.locked_ids.add(1)
         del table.rows[1]
     else:
         table.rows[1].obstacle = None
@@ -71,7 +71,7 @@ async def test_a_row_that_ends_during_a_renewal_is_not_lost(statement, by_transa
 async def test_claims_pass_over_the_key_of_a_transaction_only_when_its_lease_has_ended():
     source, _, _ = await opened("ab", transactional=True, ordered_by="key")
     await source.take()
-    source.out.locked_ids.add(1)
+    source.in_flight.locked_ids.add(1)
     for spared in ({}, {1: "a"}):
         await asyncio.sleep(0.6 * TERM)
         assert source._claimer.rows_to_skip() == spared
@@ -83,7 +83,7 @@ async def test_a_locked_row_stays_until_its_lease_ends_and_that_of_a_transaction
     pump.running = rows = await source.take()
     table.rows[1].token = ANOTHER
     table.rows[2].obstacle = table.rows[3].obstacle = "locked"
-    source.out.locked_ids.add(3)
+    source.in_flight.locked_ids.add(3)
     await asyncio.sleep(0.11 * TERM)
     assert lost(rows) == [1]
     await asyncio.sleep(0.83 * TERM)
@@ -208,7 +208,7 @@ async def test_a_reconnection_loses_the_rows_without_their_token_even_after_an_e
     source, table, _ = await opened("----")
     rows = await source.take()
     await source.take()
-    source.out.locked_ids.add(3)
+    source.in_flight.locked_ids.add(3)
     table.after["write"] = [TERM]
     await started(source.end(rows[3:]))
     del table.rows[2], table.rows[3]

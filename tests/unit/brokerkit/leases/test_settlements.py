@@ -25,7 +25,7 @@ async def test_rows_with_an_obstacle_stay_open_until_it_is_gone(obstacle, outcom
     began = now()
     for tried in (rows[:4], [rows[1], *rows[3:]]):
         assert await source.end(tried, outcome) == {2: SettleBlocked, 4: SettleBlocked}
-    assert list(table.rows) == list(source.out.rows) == [2, 4]
+    assert list(table.rows) == list(source.in_flight.rows) == [2, 4]
     assert now() - began < 2, "it waits for a lock only once"
     assert caplog.text.count("the table refuses") == (2 if obstacle == "refused" else 0)
     for row in (rows[3], rows[1]):

@@ -108,5 +108,5 @@ async def playing(names="", script=None, fields=None, shared=None, attempts=None
     async with pumping(_numbers, scene, policy=policy, clock=now, **options) as scene.rig:
         scene.pump = scene.rig.pump
         scene.pool = scene.pump.worker_pool
-        scene.holds = scene.pump._holds
+        scene.holds = scene.pump._pauses
         yield scene

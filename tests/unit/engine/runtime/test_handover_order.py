@@ -127,7 +127,7 @@ async def test_a_second_handover_lets_the_repeated_handler_end():
 async def test_a_block_spares_only_the_handlers_that_it_may_have_lost(lost_in_the_block, vouched, spared):
     now, message = [0.0], SimpleNamespace(lane="a", message_id="1")
     task = asyncio.create_task(asyncio.Event().wait())
-    slot = Mock(messages=[message], busy=False, drained=False, phase="handling", task=task)
+    slot = Mock(messages=[message], is_busy=False, is_drained=False, phase="handling", task=task)
     slot.cancel = lambda reason, why: task.cancel(why)
     handover = Handover({slot}, True, lambda: now[0])
     handover.record_tick(next_in=0)

@@ -85,10 +85,10 @@ async def test_expired_messages_leave_their_limit_and_are_logged_once_per_minute
     deadlines = new_expiry(7, kind, limiter)
     slot = new_slot()
     one = message("1", timestamp=100.5)
-    assert (deadlines.outcome(slot, one), slot.deadline) == (None, 107.6)
+    assert (deadlines.outcome_if_expired(slot, one), slot.deadline) == (None, 107.6)
     for _ in range(4):
         await asyncio.sleep(25)
-        outcome = deadlines.outcome(slot, one)
+        outcome = deadlines.outcome_if_expired(slot, one)
         assert (type(outcome), outcome.expired, getattr(outcome, "error_type", "Expired")) == (kind, True, "Expired")
     assert limiter.forget.call_count == 4
     first, second = (record for record in caplog.records if record.name == "streamfw")
@@ -206,7 +206,7 @@ async def test_a_conflict_is_repeated_also_if_the_handler_returns_it():
 
 @pytest.mark.parametrize(("deadline", "log"), [(1.0, "begin leave"), (9e9, "begin handle commit leave after")])
 async def test_a_message_can_expire_while_it_waits_for_its_transaction(deadline, log):
-    new_slot().expire_at(deadline)
+    new_slot().lower_deadline(deadline)
     unit = Unit()
     assert isinstance(await unit.around()(message("1")), NotYet) == (deadline == 1)
     assert unit.log == log.split()

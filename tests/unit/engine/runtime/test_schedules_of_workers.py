@@ -200,7 +200,7 @@ async def test_pauses_that_began_in_another_process(options, begun):
 async def test_a_cancelled_worker_passes_its_wake_on_and_is_replaced(kind, caplog):
     async with playing(workers=2, **kind) as scene:
         await until(1)
-        waiter = scene.pool.idle[-1].waiter
+        waiter = scene.pool.idle_signals[-1].waiter
         [woken] = [slot.task for slot in scene.pool.workers if slot.task._fut_waiter is waiter]
         scene.pump.budget.add_in_flight(2)
         scene.pool.enqueue(list(map(scene._deliver, messages("1 2"))))
@@ -209,7 +209,7 @@ async def test_a_cancelled_worker_passes_its_wake_on_and_is_replaced(kind, caplo
         for slot in scene.pool.workers:
             slot.task.cancel()
         assert await scene.to_the_end() == "1@1 2@1"
-        assert (scene.pool.replaced, len(scene.pool.workers), len(scene.pool.idle)) == (3, 2, 2)
+        assert (scene.pool.replaced, len(scene.pool.workers), len(scene.pool.idle_signals)) == (3, 2, 2)
     assert (scene.pool.replaced, scene.pool.workers) == (3, set())
     assert "context variables" not in caplog.text
 
@@ -413,7 +413,7 @@ async def end_transaction(given):
 async def test_a_failure_in_a_shared_commit_counts_for_nothing(failed, step, commits):
     async with playing("1 2 3 4 5 6", {failed: step}, shared=(4, 100), attempts=1) as scene:
         await scene.to_the_end()
-        assert (scene.commits, scene.errors, scene.pool._alone) == (commits, [], set())
+        assert (scene.commits, scene.errors, scene.pool._run_alone_ids) == (commits, [], set())
 
 
 @pytest.mark.parametrize(
@@ -482,7 +482,7 @@ async def test_each_call_has_its_own_time(timeout, script, cancelled, limits, ca
         assert f"longer than {limit} s" in str(error)
         assert isinstance(error.__cause__, asyncio.CancelledError)
     assert "swallowed" not in caplog.text
-    assert scene.pool._alarm.cancelled()
+    assert scene.pool._timeout_timer.cancelled()
 
 
 @each_kind
@@ -527,15 +527,15 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
         if leave_threads:
             scene.pool.abandon_threads_after = now() + leave_threads
         scene.pool.abandon()
-        await scene.pool.end(now() + 3)
+        await scene.pool.stop(now() + 3)
         assert end <= elapsed() <= end + 1
         assert scene.pump.has_stuck_threads is is_stuck
         assert caplog.text.count("1 handlers do not end") == ("1" in names)
         assert caplog.text.count("cannot be cancelled: messages 2") == reminders
 
         while scene.pool.workers:
-            await scene.pool.end(now())
-        scene.pool.stuck = False
+            await scene.pool.stop(now())
+        scene.pool.has_stuck_threads = False
 
 
 @pytest.mark.parametrize(
@@ -568,7 +568,7 @@ async def test_an_overdue_thread_is_cancelled_once_and_names_its_place_when_it_i
     async with playing("1", {"1": as_in_a_thread}, timeout=2) as scene:
         await until(9)
         [slot] = scene.pool.workers
-        slot.leave_thread(Mock(note="in a query", outcome=lambda message, usual: Drop()))
+        slot.abandon_thread(Mock(traceback_note="in a query", outcome_for=lambda message, usual: Drop()))
         await scene.to_the_end()
     assert (scene.cancelled, scene.outcomes(Drop)) == ("1@9", [1])
     assert scene.errors[0].__cause__.__notes__ == ["in a query"]

@@ -264,8 +264,8 @@ async def test_a_message_that_returns_in_a_hold_is_not_overtaken(pool):
 OBSTACLES = {
     "none": lambda pool: None,
     "no message": lambda pool: pool.ready.clear(),
-    "idle worker": lambda pool: pool.idle.append(None),
-    "woken worker": lambda pool: setattr(pool, "_spare", True),
+    "idle worker": lambda pool: pool.idle_signals.append(None),
+    "woken worker": lambda pool: setattr(pool, "_is_spare_waking", True),
     "hold": lambda pool: pool.pause(but=among("1")),
     "loss": lambda pool: setattr(pool.ready[0], "lost", True),
     "pause": lambda pool: pool.postpone(pool.ready[0], 5),

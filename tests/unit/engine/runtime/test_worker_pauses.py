@@ -16,7 +16,7 @@ from tests.virtual_time import block, elapsed, now, until
 from .scenes import among, message, names_of, playing, stubborn
 
 pytestmark = pytest.mark.virtual_time
-ENDS = {"hold": "release", "pause": "resume", "stand_aside": "come_back"}
+ENDS = {"pause_for_source": "resume_for_source", "pause": "resume", "pause_for_solo": "resume_after_solo"}
 
 
 @pytest.mark.parametrize("kinds", [one for count in (1, 2) for one in permutations(ENDS, count)], ids=" ".join)
@@ -33,7 +33,7 @@ async def test_workers_go_on_when_the_last_hold_ends(kinds):
             await until(second)
             scene.add(message(f"a{second + 3}"))
         await until(3)
-        assert names_of(scene.queue) == ("" if kinds == ("hold",) else "a5")
+        assert names_of(scene.queue) == ("" if kinds == ("pause_for_source",) else "a5")
 
         for second, kind in enumerate(kinds, 6 - len(kinds)):
             await until(second)
@@ -63,7 +63,7 @@ async def test_a_release_drops_waiting_messages_and_cancels_running_ones():
     assert (sorted(scene.cancelled.split()), scene.pump.counters.lost) == (["b1@2", "c1@2"], 5)
 
 
-@pytest.mark.parametrize("state", ["prepare", "refuse", "wait"])
+@pytest.mark.parametrize("state", ["mark_preparing", "mark_refused", "stop_clock"])
 async def test_a_dropped_message_before_its_handler_is_reported_once(state):
     async def before_the_handler(given):
         getattr(CURRENT_WORKER.get(), state)()
@@ -78,7 +78,7 @@ async def test_a_dropped_message_before_its_handler_is_reported_once(state):
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-@pytest.mark.parametrize("way", ["purge", "take_back", "take_waiting"])
+@pytest.mark.parametrize("way", ["drop_deliveries", "take_back", "take_waiting"])
 async def test_taking_messages_away_neither_begins_nor_ends_a_hold(way, is_held):
     script = {"a1": Retry(8) if way != "take_back" else None, "1": 2}
     async with playing("a1 1 a2 a3 2", script) as scene:
@@ -101,7 +101,7 @@ async def test_taking_messages_away_neither_begins_nor_ends_a_hold(way, is_held)
 async def test_a_hold_interrupts_a_limit_which_also_names_the_pauses_of_its_messages(for_room, pause):
     async with playing("1", {"1": NotYet(9)}) as scene:
         await until(2)
-        limiter = scene.pump.plan.limiter = Mock(send_away=lambda delivery: 30)
+        limiter = scene.pump.plan.limiter = Mock(defer_to_source=lambda delivery: 30)
         scene.holds.pause_for_source()
         [taken] = scene.holds.take_waiting(among("1"), for_room)
         scene.pump.plan.limiter = None

@@ -2,6 +2,9 @@
 
 The task keeps its thread, which waits for the child. So signals, counts and outcomes are those of any other task, also
 when the child is killed.
+
+A running parent of an earlier release names this module, `_prepare` and `_call` in what it sends to a new child. So
+these names must stay.
 """
 
 from __future__ import annotations
