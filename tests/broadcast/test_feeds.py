@@ -205,7 +205,7 @@ async def test_losses_are_logged_at_once_each_minute_and_at_the_end(server, capl
 async def test_a_listener_keeps_up_with_a_source_that_never_waits(server, monkeypatch):
     async def no_turn(): ...
 
-    monkeypatch.setattr("tests.unit.rig.one_turn", no_turn)
+    monkeypatch.setattr("tests.unit.rig.yield_to_loop", no_turn)
     async with server.listen(100) as listener:
         server.sources[0].add(*prepared(300))
         assert [(await anext(listener)).message_id for _ in range(300)] == [f"m{number}" for number in range(300)]

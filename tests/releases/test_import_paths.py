@@ -23,6 +23,41 @@ pytestmark = [
     pytest.mark.xdist_group("releases"),
 ]
 
+# Internal names of 495befe that were renamed, and not moved. An unrelated definition elsewhere has the old name.
+RENAMED = {
+    "streamfw.cli.grouped": "all_of",
+    "streamfw.functions": "Place place_of",
+    "streamfw.memory.store": "Queue",
+    "streamfw.scheduling.schedule": "MOST",
+    "streamfw_kafka.admin.cluster": "Group",
+    "streamfw_kafka.consume.finished": "MOST",
+    "streamfw_kafka.consume.partition": "Maker",
+    "streamfw_kafka.consume.retry_topic": "Waiting",
+    "streamfw_kafka.consume.transactions": "Transactions",
+    "streamfw_kafka.errors": "translated",
+    "streamfw_kafka.protocol.log_reader": "Reader",
+    "streamfw_kafka.publish.batches": "Batch Entry",
+    "streamfw_kafka.publish.sender": "Sender",
+    "streamfw_postgres.consume.host": "Host",
+    "streamfw_postgres.consume.settling": "OutcomeWriter",
+    "streamfw_postgres.consume.suspects": "IsolatedSuspects",
+    "streamfw_postgres.embedded.server": "State",
+    "streamfw_postgres.embedded.sharing": "Shared",
+    "streamfw_postgres.embedded.steps": "POLL",
+    "streamfw_postgres.errors": "translated",
+    "streamfw_postgres.publish.encoding": "Item",
+    "streamfw_postgres.wal.history": "History",
+    "streamfw_postgres.wal.setup": "slot_mistakes",
+    "streamfw_postgres.wal.shards": "filter_of",
+    "streamfw_postgres.wal.values": "SESSION",
+    "streamfw_rabbit.amqp.channel": "Answer",
+    "streamfw_rabbit.errors": "translated",
+    "streamfw_rabbit.stream.reader": "Reader Survey",
+    "streamfw_rabbit.stream.resuming": "Verdict",
+    "streamfw_rabbit.topology.declarations": "declare retries",
+    "streamfw_rabbit.topology.retry_queues": "LONGEST",
+}
+
 
 def modules(root):
     """Return the names that each module defines, and those that it exports."""
@@ -58,7 +93,7 @@ def test_moved_names_keep_their_paths(release):
     moved = {
         f"{module}.{name}": home
         for module, name in names
-        if not imports(module, name)
+        if not imports(module, name) and name not in RENAMED.get(module, "").split()
         for home, (defined, _) in new.items()
         if name in defined and (name not in old[module][0] or home not in old or name not in old[home][0])
     }

@@ -96,12 +96,13 @@ async def test_without_heartbeats_the_servers_timeout_frees_the_messages(own_rab
 @pytest.mark.repetition
 async def test_an_unordered_queue_keeps_a_timeout_that_its_arguments_set(own_rabbit):
     server = own_rabbit.facts
+    async with connected(server) as connection:
+        if version_of(connection) < QUORUM_TIMEOUTS:
+            pytest.skip("before 4.3, parking keeps every timeout from applying")
     queue = RabbitQueue(new_name(), single_active=True, arguments={"x-consumer-timeout": 1000})
     replicas = Replicas(queue, ordered_by=None)
     hanging = replicas.app("hanging", server.url)
     async with hanging.running(), replicas.app("standby", server.url).running():
-        if version_of(hanging.connection()) < QUORUM_TIMEOUTS:
-            pytest.skip("before 4.3, parking keeps every timeout from applying")
         await replicas.publish(hanging, [0])
         await eventually(lambda: ("standby", 0) in replicas.begun)
         replicas.gate.set()

@@ -152,7 +152,7 @@ async def test_the_outbox_and_forward_keep_the_deadline(tmp_path, monkeypatch, w
     handler = service(seen, max_age=0.2 if way == "late outbox" else None)
     app = App(handler, brokers=brokers, outbox=Outbox("db", always=True))
     for module in (outbox, relay):
-        monkeypatch.setattr(module, "LATE_FRAME", 0.1)
+        monkeypatch.setattr(module, "KEEP_AGE_AFTER_SECONDS", 0.1)
     await app.pause("relay_default")
     async with app.running():
         if way == "forward":
